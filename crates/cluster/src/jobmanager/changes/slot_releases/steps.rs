@@ -164,3 +164,67 @@ fn is_independent(current: &JobSpec, generation: Option<&str>, submitted_ms: u64
         current.configuration.contains_key(RECOVERY_PATH) && current.submitted_ms >= submitted_ms;
     generation::of(current) != generation && !may_resume
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOB: JobId = JobId([1; 16]);
+
+    fn slot(name: &str, place: &str, is_exclusive: bool) -> ReplicationSlot {
+        ReplicationSlot {
+            name: name.to_owned(),
+            place: place.to_owned(),
+            is_exclusive,
+            is_derived: false,
+            options: std::collections::BTreeMap::new(),
+        }
+    }
+
+    fn step(condition: ReleaseCondition, is_obsolete: bool, now_ms: i64) -> Step {
+        let release = SlotRelease { slot: slot("s", "db", true), condition };
+        check_condition(&release, &JobsView::default(), is_obsolete, |_| Ok(Vec::new()), now_ms).unwrap()
+    }
+
+    #[test]
+    fn slot_stays_while_a_checkpoint_or_a_job_may_need_it() {
+        let checkpointed =
+            || ReleaseCondition::Checkpointed { checkpoint: "/chk-1".into(), expires_ms: None };
+        assert_eq!(step(checkpointed(), false, 0), Step::Wait);
+        assert_eq!(step(checkpointed(), true, 0), Step::Drop);
+        assert_eq!(step(ReleaseCondition::Running { job: JOB }, true, 0), Step::Wait);
+    }
+
+    #[test]
+    fn release_waits_for_an_unstored_upgrade_only_until_the_timeout() {
+        let upgraded =
+            || ReleaseCondition::Upgraded { job: JOB, upgrade: "u".to_owned(), requested_ms: 1000 };
+        assert_eq!(step(upgraded(), false, 999 + REQUEST_TIMEOUT_MS), Step::Wait);
+        assert_eq!(step(upgraded(), false, 1000 + REQUEST_TIMEOUT_MS), Step::Retain(JOB));
+    }
+
+    #[test]
+    fn slot_that_a_live_job_reads_is_never_dropped() {
+        let live = [slot("s", "db", false)];
+        assert_eq!(check_readers(&slot("s", "db", true), live.iter()), Step::Wait);
+        assert_eq!(check_readers(&slot("s", "db", false), live.iter()), Step::Dismiss);
+        assert_eq!(check_readers(&slot("s", "other", true), live.iter()), Step::Drop);
+    }
+
+    #[test]
+    fn slot_with_its_old_name_at_a_new_address_is_not_replaced() {
+        let old = vec![slot("moved", "db", true), slot("unused", "db", true)];
+        assert_eq!(replaced_slots(old, &[slot("moved", "new", true)]), [slot("unused", "db", true)]);
+    }
+
+    #[test]
+    fn table_needs_the_slots_of_its_generation_and_of_its_savepoint() {
+        let mut current = JobSpec { submitted_ms: 20, ..JobSpec::default() };
+        current.details.generation = Some("new".to_owned());
+        assert!(is_independent(&current, Some("old"), 10));
+        assert!(!is_independent(&current, Some("new"), 10));
+
+        current.configuration.insert(RECOVERY_PATH.to_owned(), "/savepoint".to_owned());
+        assert!(!is_independent(&current, Some("old"), 10));
+    }
+}

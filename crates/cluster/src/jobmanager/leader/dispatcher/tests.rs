@@ -1,6 +1,6 @@
 //! Unit tests of single dispatcher steps. The simulated world covers long sequences with faults.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use streamkeeper_coordination::Versioned;
@@ -19,6 +19,7 @@ use super::*;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::leader::job::known_documents::ActiveSpec;
 use crate::jobmanager::leader::job::messages::{MasterAction, TriggerPurpose};
+use crate::jobmanager::leader::job::phase::Phase;
 use crate::jobmanager::leader::job::start::StartedJob;
 use crate::lease::{GrantorEvent, LeaseGrantor, LeaseStamp};
 use crate::rpc::message::{FromTaskManager, Registration};
@@ -344,8 +345,8 @@ fn report_buffer_is_bounded_while_a_job_has_no_master() {
     steps.register("a", &[JOB]);
     let recovered = (0..100_000).find_map(|subtask| steps.report_finished("a", subtask).into_iter().next());
     assert_eq!(recovered.as_deref(), Some("recover 2"));
-    let reported: BTreeMap<_, _> = steps.0.jobs.iter().map(|(id, job)| (*id, job.phase.name())).collect();
-    assert_eq!(reported, BTreeMap::from([(JOB, "recovering")]));
+    assert_eq!(Vec::from_iter(steps.0.jobs.keys()), [&JOB]);
+    assert!(matches!(steps.0.jobs[&JOB].phase, Phase::Recovering(_)));
 }
 
 #[test]
