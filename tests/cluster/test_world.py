@@ -48,8 +48,8 @@ command("repair")
 print(accepted.recv(4).decode())
 """
 
-# The number of seeds, without and with --long.
-SEED_COUNTS = {"short_seed": (100, 2000), "full_seed": (2, 100)}
+# The number of seeds, without and with --long. In a debug build, a short history takes three CPU seconds.
+SEED_COUNTS = {"short_seed": (16, 2000), "full_seed": (2, 100)}
 
 
 def pytest_generate_tests(metafunc):

@@ -389,8 +389,8 @@ def test_upsert_sink_is_chained_only_if_each_key_comes_from_one_subtask(runner, 
     ("latest", f"SELECT a, b, id FROM {RANKED.format('b, a', 1)}", 1),
     ("regrouped", f"SELECT a, b, SUM(id) FROM {RANKED.format('a, b', 2)} GROUP BY a, b", 2),
     ("joined", "SELECT u.a, t.b, COUNT(*) FROM t JOIN t u ON t.a = u.a AND t.b = u.b GROUP BY u.a, t.b", 2),
-    ("padded", "SELECT COALESCE(a, -1), COALESCE(b, -1), n FROM (SELECT u.a, u.b, COUNT(*) n FROM t LEFT JOIN (SELECT * FROM t WHERE a > 5) u "
-               "ON t.a = u.a AND t.b = u.b GROUP BY u.a, u.b)", 1),
+    ("padded", ("SELECT COALESCE(a, -1), COALESCE(b, -1), n FROM (SELECT u.a, u.b, COUNT(*) n FROM t LEFT JOIN (SELECT * FROM t WHERE a > 5) u "
+                "ON t.a = u.a AND t.b = u.b GROUP BY u.a, u.b)"), 1),
     ("swapped", "SELECT b, a, COUNT(*) FROM t GROUP BY a, b", 0),
 ])
 def test_rows_are_shuffled_only_if_their_key_changes(runner, name, query, saved_shuffles):
