@@ -16,6 +16,7 @@ use tower::{ServiceExt, service_fn};
 use crate::client::{ClientSettings, to_io_error};
 use crate::endpoints::{self, SLOW_CONNECT_TIMEOUT};
 use crate::http::IdleTimeoutStream;
+use crate::liveness::WatchedConnection;
 
 /// A plaintext or TLS connection.
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -86,6 +87,6 @@ async fn connect_directly(tcp: HttpConnector, server: Uri) -> io::Result<TcpStre
     };
 
     let stream = connected.map_err(|error| to_io_error(&error))?.into_inner();
-    endpoints::record_connected(&endpoint, stream.peer_addr()?);
+    endpoints::record_connected(&endpoint, WatchedConnection::new(&stream, stream.peer_addr()?));
     Ok(stream)
 }

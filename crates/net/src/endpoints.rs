@@ -8,22 +8,19 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::liveness::unresponsive_peers;
+use crate::liveness::{Health, WatchedConnection};
 
 /// A connection attempt that takes longer makes its endpoint suspect, and fails a probe. It covers one lost packet.
 pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a failed connection attempt keeps an endpoint suspect, and [`abandon`] lasts.
 const RETENTION: Duration = Duration::from_secs(30);
-
-/// Maximum number of recorded addresses of an endpoint. Those of a load balancer keep changing.
-const MAX_PEERS: usize = 16;
 
 static JOB_OF_THREAD: OnceLock<fn() -> Option<String>> = OnceLock::new();
 static REGISTRY: Mutex<Registry> =
@@ -52,7 +49,8 @@ struct Registry {
 struct Endpoint {
     /// When each job last connected, or sent a request.
     used_at: BTreeMap<String, Instant>,
-    peers: BTreeSet<SocketAddr>,
+    /// Closed ones are removed at the next search for suspects.
+    connections: BTreeSet<WatchedConnection>,
     /// When a connection attempt last failed, unless one has succeeded since.
     failed_at: Option<Instant>,
 }
@@ -68,11 +66,20 @@ impl Registry {
         });
     }
 
-    fn suspects(&self, unresponsive: &BTreeSet<SocketAddr>) -> Suspects {
-        let suspects = self.endpoints.iter().filter(|(_, endpoint)| {
-            endpoint.failed_at.is_some() || !endpoint.peers.is_disjoint(unresponsive)
-        });
-        suspects.map(|(name, endpoint)| (name.clone(), endpoint.used_at.keys().cloned().collect())).collect()
+    fn suspects(&mut self, health_of: impl Fn(WatchedConnection) -> Health) -> Suspects {
+        let mut suspects = Suspects::new();
+        for (name, endpoint) in &mut self.endpoints {
+            let mut is_suspect = endpoint.failed_at.is_some();
+            endpoint.connections.retain(|connection| {
+                let health = health_of(*connection);
+                is_suspect |= health == Health::Unresponsive;
+                health != Health::Unknown
+            });
+            if is_suspect {
+                suspects.insert(name.clone(), endpoint.used_at.keys().cloned().collect());
+            }
+        }
+        suspects
     }
 }
 
@@ -101,12 +108,9 @@ pub(crate) fn record_use(endpoint: String, job: String) {
     REGISTRY.lock().endpoints.entry(endpoint).or_default().used_at.insert(job, Instant::now());
 }
 
-pub(crate) fn record_connected(endpoint: &str, peer: SocketAddr) {
+pub(crate) fn record_connected(endpoint: &str, connection: WatchedConnection) {
     if let Some(endpoint) = REGISTRY.lock().endpoints.get_mut(endpoint) {
-        if endpoint.peers.len() >= MAX_PEERS {
-            endpoint.peers.pop_first();
-        }
-        endpoint.peers.insert(SocketAddr::new(peer.ip().to_canonical(), peer.port()));
+        endpoint.connections.insert(connection);
         endpoint.failed_at = None;
     }
 }
@@ -133,11 +137,9 @@ pub fn expire(is_hosted: impl Fn(&str) -> bool) -> bool {
     !registry.endpoints.is_empty()
 }
 
-/// Finds the suspect endpoints. Reads the kernel's table of connections, which takes milliseconds.
+/// Finds the suspect endpoints. It makes two system calls for each open connection.
 pub fn suspects() -> Suspects {
-    let has_ipv6 = REGISTRY.lock().endpoints.values().flat_map(|e| &e.peers).any(SocketAddr::is_ipv6);
-    let unresponsive = unresponsive_peers(has_ipv6);
-    REGISTRY.lock().suspects(&unresponsive)
+    REGISTRY.lock().suspects(WatchedConnection::health)
 }
 
 /// Whether an endpoint accepts a connection from this host. Blocks.
@@ -153,17 +155,21 @@ mod tests {
     #[test]
     fn endpoint_is_suspect_after_a_recent_failure_or_while_its_peer_is_silent() {
         let now = Instant::now();
-        let peer: SocketAddr = "10.0.0.1:5432".parse().unwrap();
+        let connection = WatchedConnection::new(&0, "10.0.0.1:5432".parse().unwrap());
         let used_by = |job: &str| BTreeMap::from([(job.to_owned(), now)]);
         let mut registry = Registry::default();
-        let database = Endpoint { used_at: used_by("hosted"), peers: [peer].into(), failed_at: None };
-        let broker = Endpoint { used_at: used_by("ended"), peers: [].into(), failed_at: Some(now) };
+        let database =
+            Endpoint { used_at: used_by("hosted"), connections: [connection].into(), failed_at: None };
+        let broker = Endpoint { used_at: used_by("ended"), connections: [].into(), failed_at: Some(now) };
         registry.endpoints = [("db:5432".to_owned(), database), ("kafka:9092".to_owned(), broker)].into();
 
-        assert_eq!(Vec::from_iter(registry.suspects(&[].into()).into_keys()), ["kafka:9092"]);
+        assert_eq!(Vec::from_iter(registry.suspects(|_| Health::Responsive).into_keys()), ["kafka:9092"]);
         registry.expire(|job| job == "hosted", now + RETENTION);
-        assert!(registry.suspects(&[].into()).is_empty());
+        assert!(registry.suspects(|_| Health::Responsive).is_empty());
         let expected = Suspects::from([("db:5432".to_owned(), ["hosted".to_owned()].into())]);
-        assert_eq!((registry.suspects(&[peer].into()), registry.endpoints.len()), (expected, 1));
+        assert_eq!((registry.suspects(|_| Health::Unresponsive), registry.endpoints.len()), (expected, 1));
+
+        assert!(registry.suspects(|_| Health::Unknown).is_empty());
+        assert!(registry.endpoints["db:5432"].connections.is_empty());
     }
 }

@@ -4,9 +4,9 @@
 //! The peer's kernel acknowledges data and keepalive probes, so a server that is slow to respond is not
 //! affected.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
@@ -41,58 +41,105 @@ pub fn set_ack_timeout<'a>(socket: impl Into<SockRef<'a>>, timeout: Option<Durat
     let _ = (socket, timeout);
 }
 
-/// The peers of this host's open connections that have not acknowledged anything for a few seconds. It is empty where
-/// the system has no `/proc/net/tcp`. A silent peer is then noticed only after [`ACK_TIMEOUT`].
-pub(crate) fn unresponsive_peers(includes_ipv6: bool) -> BTreeSet<SocketAddr> {
-    let paths = ["/proc/net/tcp"].into_iter().chain(includes_ipv6.then_some("/proc/net/tcp6"));
-    let tables: Vec<String> = paths.filter_map(|path| std::fs::read_to_string(path).ok()).collect();
-    tables.iter().flat_map(|table| table.lines()).filter_map(unresponsive_peer).collect()
+/// What the kernel knows about a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Health {
+    Responsive,
+    /// The peer has not acknowledged anything for a few seconds.
+    Unresponsive,
+    /// The connection is closed, or the system cannot tell. A silent peer is then noticed only after [`ACK_TIMEOUT`].
+    Unknown,
 }
 
-/// The peer of a line of `/proc/net/tcp`, if the connection has repeated data three times or a keepalive probe once.
-fn unresponsive_peer(line: &str) -> Option<SocketAddr> {
-    const ESTABLISHED: &str = "01";
-    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [_, _, peer, ESTABLISHED, _, _, retransmissions, _, unanswered_probes, ..] = fields[..] else {
-        return None;
-    };
-    if u32::from_str_radix(retransmissions, 16).ok()? < 3 && unanswered_probes.parse::<u32>().ok()? < 2 {
-        return None;
-    }
-
-    // The kernel prints an address as 32-bit words in the host's byte order.
-    let (address, port) = peer.split_once(':')?;
-    let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(bytes) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-    };
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+/// A connection that its client owns, and may close at any time. A duplicate of its descriptor would keep it open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WatchedConnection {
+    descriptor: RawFd,
+    peer: SocketAddr,
 }
 
-#[cfg(all(test, target_endian = "little"))]
+impl WatchedConnection {
+    pub(crate) fn new(socket: &impl AsRawFd, peer: SocketAddr) -> Self {
+        Self { descriptor: socket.as_raw_fd(), peer }
+    }
+
+    /// Asks for this connection alone. A scan of `/proc/net/tcp` takes a millisecond for each gigabyte of the host's memory.
+    pub(crate) fn health(self) -> Health {
+        self.tcp_info().map_or(Health::Unknown, health_of)
+    }
+
+    /// The first fields of `struct tcp_info`. `None` if the descriptor no longer refers to a connection to the peer.
+    #[cfg(target_os = "linux")]
+    #[expect(unsafe_code, reason = "no library reads TCP_INFO, or inspects a descriptor that may be closed")]
+    fn tcp_info(self) -> Option<[u8; 4]> {
+        let mut info = [0_u8; 4];
+        let mut length = info.len() as libc::socklen_t;
+        // SAFETY: The kernel writes at most `length` bytes. Both calls only read the state of whatever the descriptor
+        // refers to, and fail if it is closed or no socket. `try_init` provides the address buffer and its length.
+        let ((), peer) = unsafe {
+            if libc::getsockopt(
+                self.descriptor,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                info.as_mut_ptr().cast(),
+                &raw mut length,
+            ) != 0
+            {
+                return None;
+            }
+            socket2::SockAddr::try_init(|address, length| {
+                match libc::getpeername(self.descriptor, address.cast(), length) {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                }
+            })
+            .ok()?
+        };
+        (peer.as_socket() == Some(self.peer)).then_some(info)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn tcp_info(self) -> Option<[u8; 4]> {
+        None
+    }
+}
+
+/// A connection is unresponsive once it has repeated data three times, or a keepalive probe once.
+fn health_of([state, _congestion_state, retransmissions, unanswered_probes]: [u8; 4]) -> Health {
+    const ESTABLISHED: u8 = 1;
+    if state != ESTABLISHED {
+        Health::Unknown
+    } else if retransmissions >= 3 || unanswered_probes >= 2 {
+        Health::Unresponsive
+    } else {
+        Health::Responsive
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::net::{TcpListener, TcpStream};
+
     use super::*;
 
     #[test]
     fn peer_is_unresponsive_only_if_an_open_connection_repeats_packets() {
-        let peer_of = |peer: &str, state: &str, retransmissions: u32, probes: u32| {
-            let line = format!(
-                "  4: 0200000A:C350 {peer}:1538 {state} 00000010:00000000 01:00000014 {retransmissions:08X}  1000 \
-                 {probes} 4711 2 0000000000000000 20 4 30 10 -1"
-            );
-            unresponsive_peer(&line).map(|peer| peer.to_string())
-        };
-        assert_eq!(peer_of("0100000A", "01", 10, 0).unwrap(), "10.0.0.1:5432");
-        assert_eq!(peer_of("00000000000000000000000001000000", "01", 0, 2).unwrap(), "[::1]:5432");
-        assert_eq!(peer_of("0100000A", "01", 2, 1), None);
-        assert_eq!(peer_of("0100000A", "04", 10, 0), None, "the connection is closing");
-        assert_eq!(
-            unresponsive_peer("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when"),
-            None
-        );
+        assert_eq!(health_of([1, 4, 3, 0]), Health::Unresponsive);
+        assert_eq!(health_of([1, 0, 0, 2]), Health::Unresponsive);
+        assert_eq!(health_of([1, 0, 2, 1]), Health::Responsive);
+        assert_eq!(health_of([4, 0, 10, 0]), Health::Unknown, "the connection is closing");
+    }
+
+    #[test]
+    fn closed_or_reused_descriptor_has_no_health() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let peer = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(peer).unwrap();
+        let watched = WatchedConnection::new(&stream, peer);
+        assert_eq!(watched.health(), Health::Responsive);
+        assert_eq!(WatchedConnection::new(&stream, "127.0.0.1:1".parse().unwrap()).health(), Health::Unknown);
+
+        drop(stream);
+        assert_eq!(watched.health(), Health::Unknown);
     }
 }

@@ -9,6 +9,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::endpoints::{self, SLOW_CONNECT_TIMEOUT};
+use crate::liveness::WatchedConnection;
 
 /// The timeout of a connection attempt whose job is leaving this host.
 const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -39,7 +40,7 @@ pub fn connect(endpoint: &str, timeout: Duration) -> io::Result<TcpStream> {
         };
         match connected {
             Ok(stream) => {
-                endpoints::record_connected(endpoint, address);
+                endpoints::record_connected(endpoint, WatchedConnection::new(&stream, address));
                 stream.set_nodelay(true)?;
                 crate::liveness::monitor(&stream)?;
                 return Ok(stream);
