@@ -78,7 +78,7 @@ impl Vertex {
 
     /// Unlike [`Self::is_sink`], this ignores side outputs.
     fn ends_in_sink(&self) -> bool {
-        self.ports[0].edges.is_empty()
+        self.ports[0].edges.is_empty() && !self.routes_tables
     }
 
     /// Omits the edges of dead letters, for which no reader waits.

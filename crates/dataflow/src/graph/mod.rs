@@ -201,6 +201,8 @@ pub struct Vertex {
     pub tolerated_delay: Option<LatencyBudget>,
     /// Whether readers see the vertex's rows only as of a checkpoint, although it has no committer.
     pub serves_checkpoints: bool,
+    /// Whether all its rows leave through side outputs, as those of a shared source do.
+    routes_tables: bool,
     /// How long its input may be delayed, given its own operators and all that follow.
     latency_budget: Option<LatencyBudget>,
     /// How long its input may be delayed under load, if it has no budget.
@@ -263,6 +265,7 @@ impl Vertex {
             reads_in_order: false,
             tolerated_delay: None,
             serves_checkpoints: false,
+            routes_tables: false,
             latency_budget: None,
             longest_step: std::time::Duration::ZERO,
             first_input: None,

@@ -51,6 +51,7 @@ impl JobGraph {
             rest.extend(chain.operators);
         }
 
+        self.vertices[source.vertex()].routes_tables = true;
         let input = Input { from: self.side_output(source, &uid), exchange: Exchange::Forward, index: 0 };
         let router = Arc::clone(router);
         let factory: OperatorFactory<TableEvents, RecordBatch> =
