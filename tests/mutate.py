@@ -14,7 +14,7 @@ import sys
 import tempfile
 
 ROOT = os.path.abspath(os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."))
-WORLD_SEEDS = 400
+WORLD_SEEDS = 2000
 SAMPLE_SIZE = 3
 
 

@@ -4,7 +4,7 @@ from mutate import main
 
 # name, file, text, replacement
 MUTATIONS = [
-    ("a replaced task still writes to Kafka", "connectors/src/kafka/sink.rs", "        if self.needs_lease() {", "        if self.needs_lease() && false {"),
+    ("a replaced task's late records reach Kafka", "connectors/src/kafka/sink.rs", "        if self.needs_lease() {", "        if self.needs_lease() && false {"),
     ("a replaced shard serves reads without a notice", "sql-operators/src/materialized_table/shard.rs",
      "!self.lease.covers_reads()", "!self.lease.covers_reads() && false"),
     ("a sink keeps the rows of its old query", "start/src/decision.rs",

@@ -1,6 +1,7 @@
 """Serves the model of `log` with Kafka's protocol, in one version of each request that a job sends."""
 
 import contextlib
+import itertools
 import socket
 import threading
 import time
@@ -29,6 +30,8 @@ class SimulatedBroker:
         self.coordinator = Coordinator()
         # Guards the model, and is notified of each request that can change it.
         self.changed = threading.Condition()
+        # The connection of the request that has last begun. Connections are numbered in the order of their opening.
+        self.sender = 0
         # The version and the handler of each API, by its key.
         self.apis: dict[int, tuple[int, Callable[[Reader], bytes]]] = {
             0: (3, self.produce), 1: (4, self.fetch), 2: (2, self.list_offsets), 3: (2, self.metadata), 10: (1, self.find_coordinator),
@@ -57,11 +60,11 @@ class SimulatedBroker:
             yield messages
 
     def accept(self, listener: socket.socket) -> None:
-        while True:
+        for number in itertools.count():
             with contextlib.suppress(ConnectionError):
-                threading.Thread(target=self.serve, args=[listener.accept()[0]], daemon=True).start()
+                threading.Thread(target=self.serve, args=[listener.accept()[0], number], daemon=True).start()
 
-    def serve(self, connection: socket.socket) -> None:
+    def serve(self, connection: socket.socket, number: int) -> None:
         with contextlib.suppress(ConnectionError), connection, connection.makefile("rb") as requests:
             while (length := int.from_bytes(requests.read(4))) and len(frame := requests.read(length)) == length:
                 request = Reader(frame)
@@ -69,6 +72,7 @@ class SimulatedBroker:
                 request.text()
                 with self.changed:
                     self.coordinator.abort_expired()
+                    self.sender = number
                     response = self.apis[key][1](request)
                 connection.sendall(pack("ii", len(response) + 4, correlation_id) + response)
 
@@ -136,7 +140,7 @@ class SimulatedBroker:
         def respond(log: Log) -> bytes:
             batch = Batch.parse(request.read(request.number("i")))
             code = self.coordinator.check_batch(transactional_id, batch, log) if transactional_id else 0
-            return pack("hqq", *((code, -1) if code else log.produce(batch)), -1)
+            return pack("hqq", *((code, -1) if code else log.produce(batch, self.sender)), -1)
 
         self.changed.notify_all()
         return self.for_each_partition(request, respond) + NO_THROTTLE

@@ -32,6 +32,9 @@ class Log:
         self.open: dict[int, int] = {}
         # The producer, the first offset and the marker's offset of each aborted transaction.
         self.aborted: list[tuple[int, int, int]] = []
+        # The newest connection that has written each key, and the records that an older one has written after that.
+        self.writers: dict[bytes, int] = {}
+        self.late_records: list[tuple[bytes, bytes | None]] = []
 
     @property
     def stable_end(self) -> int:
@@ -43,7 +46,7 @@ class Log:
         self.end += batch.record_count
         return offset
 
-    def produce(self, batch: Batch) -> tuple[int, int]:
+    def produce(self, batch: Batch, connection: int) -> tuple[int, int]:
         """Appends a client's batch. Returns the error code and the offset."""
         if batch.producer < 0:
             return 0, self.append(batch)
@@ -63,7 +66,17 @@ class Log:
         state.latest.append((batch.sequence, batch.record_count, self.end))
         if batch.attributes & TRANSACTIONAL:
             self.open.setdefault(batch.producer, self.end)
+        self.record_writer(batch, connection)
         return 0, self.append(batch)
+
+    def record_writer(self, batch: Batch, connection: int) -> None:
+        for key, value in batch.records():
+            if key is None:
+                continue
+            if connection < self.writers.get(key, 0):
+                self.late_records.append((key, value))
+            else:
+                self.writers[key] = connection
 
     def end_transaction(self, producer: int, epoch: int, commits: bool) -> None:
         marker = self.append(Batch.of_record(pack("hh", 0, commits), pack("hi", 0, 0), now_ms(), TRANSACTIONAL | CONTROL, producer, epoch))
