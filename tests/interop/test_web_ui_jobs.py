@@ -111,7 +111,8 @@ def test_stale_view_says_so_and_offers_no_actions(ui, cluster, tmp_path, cleanup
     ui.cdp("Network.setBlockedURLs", urls=["*/v1/*"])
     ui.see(r"unreachable\. Showing data from")
     assert not ui.find(ACTIONS)
-    assert "Leader" not in ui.text()
+    # The last poll of the status may have preceded the block.
+    until("the header names no leader", lambda: "Leader" not in ui.text())
     ui.capture("unreachable")
     ui.cdp("Network.setBlockedURLs", urls=[])
     await_current(ui)
