@@ -6,6 +6,7 @@ from harness.paths import CLUSTER_SCRIPTS, ROOT
 from harness.scripts import run_python
 
 
+@pytest.mark.nightly
 def test_rescale_and_upgrade_under_kills(parameters):
     args = parameters(steps=(5, 50), rate=(1100, 400))
     run_python(CLUSTER_SCRIPTS / "operations.py", args.binary, "--steps", args.steps, "--rate", args.rate, "--seed", args.seed)

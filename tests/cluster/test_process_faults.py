@@ -16,6 +16,7 @@ def test_kills_and_freezes(parameters, zookeeper_kind):
 
 
 @pytest.mark.needs("netns")
+@pytest.mark.nightly
 def test_network_partitions(parameters):
     args = parameters(cuts=(1, 30), rate=(2400, 600))
     run_python(CLUSTER_SCRIPTS / "partitions.py", args.binary, "--cuts", args.cuts, "--rate", args.rate, "--seed", args.seed, "--verbose")
