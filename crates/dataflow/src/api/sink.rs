@@ -302,8 +302,10 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     fn next_processing_time(&self) -> Option<Timestamp> {
         let writer = self.writer.as_ref()?;
         // A writer without capacity wakes the task when it has some.
-        let rewrite_at =
-            self.rewriter.as_ref().filter(|_| writer.wants_input()).and_then(Rewriter::next_time);
+        let rewrite_at = match &self.rewriter {
+            Some(rewriter) if writer.wants_input() => rewriter.next_time(),
+            _ => None,
+        };
         writer.next_processing_time().into_iter().chain(rewrite_at).min()
     }
 

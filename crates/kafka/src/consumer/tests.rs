@@ -398,13 +398,16 @@ fn relay_records(broker: &Broker, consumer: &Consumer, count: usize) -> Duration
 fn consumer_that_has_caught_up_fetches_records_once_per_budget() {
     let budget = Duration::from_millis(50);
     let broker = Broker::start(7, vec![MockPartition { leader: 1, ..MockPartition::default() }]);
+    // The first six records pass while the steps grow to the budget.
     assert!(relay_records(&broker, &broker.paced_consumer(&[], budget), 14) >= 5 * budget);
 }
 
 #[test]
 fn backlog_and_explicit_fetch_timing_are_not_paced() {
     // If they were, 60 fetches would take a minute.
-    let (budget, count, limit) = (Duration::from_secs(1), 60, Duration::from_secs(30));
+    let budget = Duration::from_secs(1);
+    let count = 60;
+    let limit = Duration::from_secs(30);
     for timing in [("fetch.min.bytes", "1"), ("fetch.max.wait.ms", "500")] {
         let broker = Broker::start(7, vec![MockPartition { leader: 1, ..MockPartition::default() }]);
         assert!(relay_records(&broker, &broker.paced_consumer(&[timing], budget), count) < limit);
