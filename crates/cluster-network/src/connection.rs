@@ -17,7 +17,7 @@ use streamkeeper_dataflow::transport::network::FrameKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Counters;
-use super::frame::{HEADER_BYTES, Header, Kind, ProtocolViolation, decode_grant, decode_open};
+use super::frame::{Grant, HEADER_BYTES, Header, Kind, ProtocolViolation, decode_open};
 use super::heartbeat::{self, Activity};
 use super::link::Link;
 use super::outbox::OutFrame;
@@ -87,7 +87,11 @@ pub(super) async fn read(
                 continue;
             }
             Kind::Grant => {
-                link.on_grant(handle, decode_grant(&input.read_payload(length).await?)?)?;
+                link.on_grant(handle, Grant::decode(&input.read_payload(length).await?)?)?;
+                continue;
+            }
+            Kind::Blocked => {
+                link.on_blocked(handle);
                 continue;
             }
             Kind::Heartbeat => continue,
@@ -294,7 +298,6 @@ pub(super) fn run(
             let result = tokio::select! {
                 result = read(&link, input, &counters) => result,
                 result = run_heartbeats(&link, timeout) => result,
-                never = link.run_grant_timer() => match never {},
             };
             on_exit(&link, result);
         })

@@ -8,12 +8,10 @@
 //! buffers: a sender may keep less than the window in flight, and then waits for all of it.
 //!
 //! On a live stream, nearly every frame drains the receiver, and a grant for each would double the wake-ups. A small
-//! grant therefore waits up to [`MAX_GRANT_DELAY`] for another frame to travel with.
+//! grant therefore waits for another frame to travel with, unless the sender has reported that it is blocked.
 //!
 //! Invariant: a receiver buffers at most its window, or a quarter of it plus one batch, besides a bounded
 //! number of control messages. A peer that sends more violates the protocol.
-
-use std::time::Duration;
 
 use streamkeeper_dataflow::transport::network::FrameKind;
 
@@ -22,11 +20,8 @@ use super::frame::ProtocolViolation;
 /// The credit cost of a control message, and the fixed cost of a batch on top of its bytes.
 pub(super) const CONTROL_COST: u64 = 64;
 
-/// How long a small grant may be delayed.
-pub(super) const MAX_GRANT_DELAY: Duration = Duration::from_millis(20);
-
-/// A grant is small below this fraction of the window. A sender starts with four times as much, so the delay does not
-/// block it.
+/// A grant is small below this fraction of the window. A sender starts with four times as much, so the delay rarely
+/// blocks it.
 pub(super) const SMALL_GRANT_DIVISOR: u64 = 32;
 
 /// Maximum number of control messages that a receiver buffers beyond its window.

@@ -1,6 +1,9 @@
 //! A process's endpoint of the data exchange: its listening port, and its links to other processes.
 //!
-//! Invariants: there is at most one live link per peer. Of two processes, the one with the smaller address
+//! The channels between two processes are divided into *lanes* by their consumers, and each lane has its own link. A
+//! job with a high parallelism thus uses several threads to read, write and encrypt.
+//!
+//! Invariants: there is at most one live link per peer and lane. Of two processes, the one with the smaller address
 //! connects; the other process "dials back" (connects itself) only after a delay, in case its own port is
 //! blocked. A peer is reported as unreachable before its channels fail, so that the restart can avoid it.
 
@@ -57,6 +60,16 @@ const MAX_UNREACHABLE_PEERS: usize = 1024;
 /// The sender address in a probe's handshake.
 const PROBE_SENDER: &str = "";
 
+/// One thread carries the traffic of this many subtasks.
+pub const SUBTASKS_PER_LANE: usize = 8;
+
+/// Maximum number of connections between two processes.
+const MAX_LANES: usize = 16;
+
+fn lane_of(channel: ChannelId) -> u8 {
+    (channel.consumer as usize / SUBTASKS_PER_LANE % MAX_LANES) as u8
+}
+
 /// A process's data exchange settings.
 #[derive(Debug, Clone)]
 pub struct NetworkSettings {
@@ -102,7 +115,8 @@ type TableReaderHandler = Box<dyn Fn(TableSocket) -> io::Result<()> + Send + Syn
 
 #[derive(Default)]
 struct Links {
-    by_peer: HashMap<Arc<str>, Arc<Link>>,
+    /// The links by peer and lane.
+    by_peer: HashMap<(Arc<str>, u8), Arc<Link>>,
     /// Whether the [`NetworkEnvironment`] was dropped.
     are_closed: bool,
 }
@@ -219,7 +233,7 @@ impl Network for NetworkEnvironment {
         capacity_bytes: usize,
         producer: Arc<Signal>,
     ) -> Box<dyn FrameSender> {
-        self.shared.get_or_create_link(to).sender(channel, capacity_bytes, producer)
+        self.shared.get_or_create_link(to, lane_of(channel)).sender(channel, capacity_bytes, producer)
     }
 
     fn receiver(
@@ -229,20 +243,20 @@ impl Network for NetworkEnvironment {
         capacity_bytes: usize,
         consumer: Arc<Signal>,
     ) -> Box<dyn FrameReceiver> {
-        self.shared.get_or_create_link(from).receiver(channel, capacity_bytes, consumer)
+        self.shared.get_or_create_link(from, lane_of(channel)).receiver(channel, capacity_bytes, consumer)
     }
 }
 
 impl ExchangeState {
     /// Returns the link to the process at `peer`, and creates it if necessary.
-    fn get_or_create_link(self: &Arc<Self>, peer: &str) -> Arc<Link> {
+    fn get_or_create_link(self: &Arc<Self>, peer: &str, lane: u8) -> Arc<Link> {
         let mut links = self.links.lock();
-        if let Some(link) = links.by_peer.get(peer).filter(|link| !link.is_lost()) {
+        if let Some(link) = links.by_peer.get(&(peer.into(), lane)).filter(|link| !link.is_lost()) {
             return link.clone();
         }
 
-        let link = Link::new(peer.into());
-        links.by_peer.insert(link.peer.clone(), link.clone());
+        let link = Link::new(peer.into(), lane);
+        links.by_peer.insert(link.key(), link.clone());
         drop(links);
         let shared = self.clone();
         let new_link = link.clone();
@@ -300,7 +314,7 @@ impl ExchangeState {
 
         let _handshake = link.handshake.lock().await;
         if !link.is_connected() {
-            let stream = self.initiate_handshake(socket, &self.address, &link.peer).await?;
+            let stream = self.initiate_handshake(socket, &self.address, &link.peer, link.lane).await?;
             self.attach(link, stream);
         }
         Ok(())
@@ -311,7 +325,13 @@ impl ExchangeState {
     }
 
     /// Performs the handshake of the connecting side.
-    async fn initiate_handshake(&self, stream: TcpStream, sender: &str, peer: &str) -> io::Result<Stream> {
+    async fn initiate_handshake(
+        &self,
+        stream: TcpStream,
+        sender: &str,
+        peer: &str,
+        lane: u8,
+    ) -> io::Result<Stream> {
         stream.set_nodelay(true)?;
         let mut stream = match &self.tls {
             None => Stream::plain(stream),
@@ -320,7 +340,7 @@ impl ExchangeState {
                 Stream::tls(connected.map_err(with_tls_hint)?)
             }
         };
-        handshake::write_hello(&mut stream.output, sender, peer).await?;
+        handshake::write_hello(&mut stream.output, sender, peer, lane).await?;
         let hello = handshake::read_hello(&mut stream.input).await?;
         match hello.from == peer {
             true => Ok(stream),
@@ -376,10 +396,10 @@ impl ExchangeState {
             )));
         }
         if *hello.from >= *self.address {
-            return self.accept_dial_back(&hello.from, stream).await;
+            return self.accept_dial_back(&hello.from, hello.lane, stream).await;
         }
 
-        handshake::write_hello(&mut stream.output, &self.address, &hello.from).await?;
+        handshake::write_hello(&mut stream.output, &self.address, &hello.from, hello.lane).await?;
         if hello.from == PROBE_SENDER {
             return Ok(());
         }
@@ -389,10 +409,10 @@ impl ExchangeState {
             return Ok(());
         }
 
-        let existing = links.by_peer.get(hello.from.as_str()).cloned();
+        let existing = links.by_peer.get(&(hello.from.as_str().into(), hello.lane)).cloned();
         let waiting = existing.clone().filter(|link| !link.is_lost() && !link.is_connected());
-        let link = waiting.unwrap_or_else(|| Link::new(hello.from.into()));
-        links.by_peer.insert(link.peer.clone(), link.clone());
+        let link = waiting.unwrap_or_else(|| Link::new(hello.from.into(), hello.lane));
+        links.by_peer.insert(link.key(), link.clone());
         drop(links);
         if let Some(old) = existing.filter(|existing| !Arc::ptr_eq(existing, &link)) {
             old.fail("the peer reconnected");
@@ -403,11 +423,11 @@ impl ExchangeState {
 
     /// Accepts a connection from a peer with a larger address while this process's own attempts to connect to
     /// that peer are failing.
-    async fn accept_dial_back(self: &Arc<Self>, peer: &str, mut stream: Stream) -> io::Result<()> {
-        let Some(link) = self.links.lock().by_peer.get(peer).cloned() else { return Ok(()) };
+    async fn accept_dial_back(self: &Arc<Self>, peer: &str, lane: u8, mut stream: Stream) -> io::Result<()> {
+        let Some(link) = self.links.lock().by_peer.get(&(peer.into(), lane)).cloned() else { return Ok(()) };
         let Ok(_handshake) = link.handshake.try_lock() else { return Ok(()) };
         if !link.is_connected() && !link.is_lost() {
-            handshake::write_hello(&mut stream.output, &self.address, peer).await?;
+            handshake::write_hello(&mut stream.output, &self.address, peer, lane).await?;
             self.attach(&link, stream);
         }
         Ok(())
@@ -478,7 +498,7 @@ impl ExchangeState {
 
     async fn responds_to_probe(&self, peer: &str, probe_timeout: Duration) -> bool {
         let probe =
-            async { self.initiate_handshake(TcpStream::connect(peer).await?, PROBE_SENDER, peer).await };
+            async { self.initiate_handshake(TcpStream::connect(peer).await?, PROBE_SENDER, peer, 0).await };
         matches!(timeout(probe_timeout, probe).await, Ok(Ok(_)))
     }
 
@@ -493,8 +513,8 @@ impl ExchangeState {
     /// Removes a failed link, so that a new one can replace it.
     fn remove_link(&self, link: &Arc<Link>) {
         let mut links = self.links.lock();
-        if links.by_peer.get(&link.peer).is_some_and(|existing| Arc::ptr_eq(existing, link)) {
-            links.by_peer.remove(&link.peer);
+        if links.by_peer.get(&link.key()).is_some_and(|existing| Arc::ptr_eq(existing, link)) {
+            links.by_peer.remove(&link.key());
         }
     }
 }

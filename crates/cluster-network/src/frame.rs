@@ -6,6 +6,8 @@
 //!
 //! Invariant: a length is checked against the limit for its kind before any memory is allocated.
 
+use std::time::Duration;
+
 use streamkeeper_dataflow::transport::network::ChannelId;
 
 /// Size of a frame header.
@@ -35,6 +37,8 @@ pub(super) enum Kind {
     Finish = 6,
     /// A [heartbeat](super::heartbeat). It belongs to no channel, and its handle is 0.
     Heartbeat = 7,
+    /// From the sender: it waits for credit, so the next grant must not be delayed.
+    Blocked = 8,
 }
 
 /// The header that precedes a payload.
@@ -71,6 +75,7 @@ impl Header {
             (5, [0, 0, 0]) => (Kind::Close, 0..=0),
             (6, [0, 0, 0]) => (Kind::Finish, 0..=0),
             (7, [0, 0, 0]) => (Kind::Heartbeat, 0..=0),
+            (8, [0, 0, 0]) => (Kind::Blocked, 0..=0),
             _ => return Err(ProtocolViolation(format!("invalid frame header {bytes:02x?}"))),
         };
 
@@ -82,7 +87,7 @@ impl Header {
 }
 
 const OPEN_BYTES: usize = 44;
-const GRANT_BYTES: usize = 8;
+const GRANT_BYTES: usize = 12;
 
 /// The payload of an `Open` frame.
 pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN_BYTES] {
@@ -110,13 +115,30 @@ pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), ProtocolViol
         producer: u32::from_le_bytes([p0, p1, p2, p3]),
         consumer: u32::from_le_bytes([c0, c1, c2, c3]),
     };
-    Ok((id, decode_grant(window)?))
+    Ok((id, u64::from_le_bytes(window.try_into().map_err(|_| malformed())?)))
 }
 
-/// Decodes the payload of `Grant`: the credit in bytes.
-pub(super) fn decode_grant(bytes: &[u8]) -> Result<u64, ProtocolViolation> {
-    let bytes = bytes.try_into().map_err(|_| ProtocolViolation("malformed Grant frame".into()))?;
-    Ok(u64::from_le_bytes(bytes))
+/// The payload of a `Grant` frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Grant {
+    /// The credit.
+    pub(super) bytes: u64,
+    /// How long the receiver has delayed the grant. This time must not make the consumer look slow.
+    pub(super) delay: Duration,
+}
+
+impl Grant {
+    pub(super) fn encode(self) -> Vec<u8> {
+        let delay_micros = u32::try_from(self.delay.as_micros()).unwrap_or(u32::MAX);
+        [&self.bytes.to_le_bytes()[..], &delay_micros.to_le_bytes()].concat()
+    }
+
+    pub(super) fn decode(payload: &[u8]) -> Result<Self, ProtocolViolation> {
+        let malformed = || ProtocolViolation("malformed Grant frame".into());
+        let (bytes, delay_micros) = payload.split_first_chunk().ok_or_else(malformed)?;
+        let delay_micros = u32::from_le_bytes(delay_micros.try_into().map_err(|_| malformed())?);
+        Ok(Self { bytes: u64::from_le_bytes(*bytes), delay: Duration::from_micros(delay_micros.into()) })
+    }
 }
 
 #[cfg(test)]
@@ -127,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_decode_to_a_header_within_limits_or_fail(bytes: [u8; HEADER_BYTES], kind in 0u8..9) {
+        fn arbitrary_bytes_decode_to_a_header_within_limits_or_fail(bytes: [u8; HEADER_BYTES], kind in 0u8..10) {
             let mut bytes = bytes;
             bytes[0] = kind;
             let pad = bytes[1] & 1;
@@ -148,7 +170,7 @@ mod tests {
 
     #[test]
     fn each_frame_kind_round_trips_and_enforces_its_limit() {
-        use Kind::{Close, Control, Data, Finish, Grant, Heartbeat, Open};
+        use Kind::{Blocked, Close, Control, Data, Finish, Grant, Heartbeat, Open};
         let limits = [
             (Data, MAX_DATA_BYTES),
             (Control, MAX_CONTROL_FRAME_BYTES),
@@ -157,6 +179,7 @@ mod tests {
             (Close, 0),
             (Finish, 0),
             (Heartbeat, 0),
+            (Blocked, 0),
         ];
         for (kind, limit) in limits {
             let header = Header { kind, length: limit as u32, handle: 1 << 40 };

@@ -1,6 +1,6 @@
-//! The data exchange handshake, which precedes the first frame: protocol, version, sender and recipient.
+//! The data exchange handshake, which precedes the first frame: protocol, version, sender, recipient and lane.
 //!
-//! Both sides send `"SKEX", version u16, sender, recipient`; each address is prefixed with its length as a
+//! Both sides send `"SKEX", version u16, sender, recipient, lane u8`; each address is prefixed with its length as a
 //! little-endian u16. The connecting side sends first. Invariant: a process is never mistaken for the one
 //! that its peer meant to reach.
 
@@ -9,7 +9,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const MAGIC: [u8; 4] = *b"SKEX";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 
 /// Maximum length of an address.
 pub(super) const MAX_ADDRESS_BYTES: usize = 255;
@@ -19,12 +19,15 @@ pub(super) const MAX_ADDRESS_BYTES: usize = 255;
 pub(super) struct Hello {
     pub(super) from: String,
     pub(super) to: String,
+    /// Which of the connections between the two processes this is.
+    pub(super) lane: u8,
 }
 
 pub(super) async fn write_hello(
     stream: &mut (impl AsyncWrite + Unpin),
     from: &str,
     to: &str,
+    lane: u8,
 ) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend(VERSION.to_le_bytes());
@@ -32,6 +35,7 @@ pub(super) async fn write_hello(
         bytes.extend((address.len() as u16).to_le_bytes());
         bytes.extend(address.as_bytes());
     }
+    bytes.push(lane);
     stream.write_all(&bytes).await?;
     stream.flush().await
 }
@@ -48,7 +52,9 @@ pub(super) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Res
             "the peer uses protocol version {version}, but this process uses {VERSION}"
         )));
     }
-    Ok(Hello { from: read_address(stream).await?, to: read_address(stream).await? })
+    let from = read_address(stream).await?;
+    let to = read_address(stream).await?;
+    Ok(Hello { from, to, lane: stream.read_u8().await? })
 }
 
 async fn read_address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {

@@ -30,7 +30,7 @@ impl Endpoint {
     }
 
     fn link(&self, peer: &str) -> Arc<Link> {
-        self.links.lock().entry(peer.into()).or_insert_with(|| Link::new(peer.into())).clone()
+        self.links.lock().entry(peer.into()).or_insert_with(|| Link::new(peer.into(), 0)).clone()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The data exchange between TaskManagers: one TCP connection per pair of processes, which multiplexes their
+//! The data exchange between TaskManagers: a few TCP connections per pair of processes, which multiplex their
 //! channels.
 //!
 //! A task's frames go into the **outbox** (`outbox`) of the **link** (`link`) to the peer. The link's writer
@@ -8,7 +8,7 @@
 //! themselves (`handshake`), over TLS if configured (`tls`).
 //!
 //! A connection is opened when a channel first needs it ([`NetworkEnvironment`]). The process with the
-//! smaller address connects and the other waits, so there is only one connection per pair. A channel is bound
+//! smaller address connects and the other waits, so there is only one connection per pair and lane. A channel is bound
 //! once both ends exist: the receiver opens it and grants credit. A frame for a closed receiver is dropped
 //! and counted.
 //!
@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use streamkeeper_tls::Settings as TlsSettings;
 
-pub use self::environment::{NetworkEnvironment, NetworkSettings};
+pub use self::environment::{NetworkEnvironment, NetworkSettings, SUBTASKS_PER_LANE};
 
 /// A process's data exchange counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

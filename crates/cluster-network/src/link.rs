@@ -5,7 +5,6 @@
 //! Locks are held per frame, never while waiting.
 
 use std::collections::{HashMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,8 +17,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use super::credit::{MAX_GRANT_DELAY, ReceiveWindow, SMALL_GRANT_DIVISOR};
-use super::frame::{MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
+use super::credit::{ReceiveWindow, SMALL_GRANT_DIVISOR};
+use super::frame::{Grant, MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
 use super::heartbeat::Activity;
 use super::outbox::{OutFrame, Outbox, SenderKey};
 
@@ -75,8 +74,6 @@ struct LinkState {
     receivers: HashMap<u64, Arc<ReceiverEnd>>,
     next_handle: u64,
     is_connected: bool,
-    /// Whether the writer will be woken within [`MAX_GRANT_DELAY`] anyway.
-    is_grant_timer_running: bool,
     loss_reason: Option<Arc<str>>,
     /// The async tasks that connect, read and write.
     tasks: Vec<AbortHandle>,
@@ -86,35 +83,39 @@ struct LinkState {
 pub(super) struct Link {
     /// Address of the other process.
     pub(super) peer: Arc<str>,
+    pub(super) lane: u8,
     state: Mutex<LinkState>,
     /// Wakes the writer when there are frames to send.
     writer_wakeup: Notify,
-    grant_timer_start: Notify,
     pub(super) activity: Activity,
     /// Held during a handshake, so that two processes that dial each other agree on one connection.
     pub(super) handshake: tokio::sync::Mutex<()>,
 }
 
 impl Link {
-    pub(super) fn new(peer: Arc<str>) -> Arc<Self> {
+    pub(super) fn new(peer: Arc<str>, lane: u8) -> Arc<Self> {
         let state = LinkState {
             outbox: Outbox::new(),
             receivers: HashMap::new(),
             next_handle: 0,
             is_connected: false,
-            is_grant_timer_running: false,
             loss_reason: None,
             tasks: Vec::new(),
         };
 
         Arc::new(Self {
             peer,
+            lane,
             state: Mutex::new(state),
             writer_wakeup: Notify::new(),
-            grant_timer_start: Notify::new(),
             activity: Activity::default(),
             handshake: tokio::sync::Mutex::default(),
         })
+    }
+
+    /// Identifies the link among those of its process.
+    pub(super) fn key(&self) -> (Arc<str>, u8) {
+        (self.peer.clone(), self.lane)
     }
 
     pub(super) fn sender(
@@ -215,7 +216,8 @@ impl Link {
             let mut has_frames = false;
             {
                 let mut state = self.state.lock();
-                while let Some(frame) = state.outbox.next_frame() {
+                let now = monotonic::now();
+                while let Some(frame) = state.outbox.next_frame(now) {
                     has_frames = true;
                     if !take(frame) {
                         break;
@@ -226,17 +228,6 @@ impl Link {
                 return;
             }
             self.writer_wakeup.notified().await;
-        }
-    }
-
-    /// After a small grant, lets further ones wait, and then sends them. Without this loop, no grant is delayed.
-    pub(super) async fn run_grant_timer(&self) -> Infallible {
-        loop {
-            self.grant_timer_start.notified().await;
-            self.state.lock().is_grant_timer_running = true;
-            tokio::time::sleep(MAX_GRANT_DELAY).await;
-            self.state.lock().is_grant_timer_running = false;
-            self.writer_wakeup.notify_one();
         }
     }
 
@@ -256,20 +247,25 @@ impl Link {
         Ok(())
     }
 
-    pub(super) fn on_grant(&self, handle: u64, bytes: u64) -> Result<(), ProtocolViolation> {
-        // The delay of a grant must not make the consumer look slow.
-        let now = monotonic::now();
-        let consumed_at = now.checked_sub(MAX_GRANT_DELAY).unwrap_or(now);
-
+    pub(super) fn on_grant(&self, handle: u64, grant: Grant) -> Result<(), ProtocolViolation> {
         let mut state = self.state.lock();
-        if let Some(end) = state.outbox.on_grant(handle, bytes, consumed_at)? {
+        let granted = state.outbox.on_grant(handle, grant, monotonic::now())?;
+        if let Some(end) = granted {
             end.wake();
         }
-        if state.outbox.has_ready_sender() {
+        if state.outbox.has_urgent_frame() {
             drop(state);
             self.writer_wakeup.notify_one();
         }
         Ok(())
+    }
+
+    pub(super) fn on_blocked(&self, handle: u64) {
+        let mut state = self.state.lock();
+        if state.receivers.contains_key(&handle) && state.outbox.on_blocked(handle) {
+            drop(state);
+            self.writer_wakeup.notify_one();
+        }
     }
 
     pub(super) fn on_close(&self, handle: u64) {
@@ -280,7 +276,9 @@ impl Link {
     }
 
     pub(super) fn on_finish(&self, handle: u64) {
-        if let Some(end) = self.state.lock().receivers.remove(&handle) {
+        let mut state = self.state.lock();
+        state.outbox.on_finish(handle);
+        if let Some(end) = state.receivers.remove(&handle) {
             end.state.lock().finished = true;
         }
     }
@@ -329,6 +327,8 @@ impl FrameSender for LinkSender {
         if state.loss_reason.is_none() {
             self.end.has_room.store(state.outbox.block_until_empty(self.key), Ordering::Release);
         }
+        drop(state);
+        self.link.writer_wakeup.notify_one();
     }
 
     fn check_connection(&self) -> OperatorResult<()> {
@@ -380,15 +380,9 @@ impl LinkReceiver {
         if !state.receivers.contains_key(&self.handle) {
             return;
         }
-        let is_small = state.outbox.grant(self.handle, bytes) < self.small_grant_limit;
-        if is_small && state.is_grant_timer_running {
-            return;
-        }
-
-        drop(state);
-        self.link.writer_wakeup.notify_one();
-        if is_small {
-            self.link.grant_timer_start.notify_one();
+        if state.outbox.grant(self.handle, bytes, self.small_grant_limit, monotonic::now()) {
+            drop(state);
+            self.link.writer_wakeup.notify_one();
         }
     }
 }

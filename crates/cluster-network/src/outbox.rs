@@ -1,11 +1,13 @@
 //! Schedules the outgoing frames of one connection. Performs no I/O.
 //!
 //! A channel's frames are sent in order, as its credit allows; channels are served round-robin. Flow control
-//! frames (`Open`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
+//! frames (`Open`, `Grant`, `Blocked`, `Close`) have priority. Invariants: a channel without credit blocks no other
 //! channel. [`InFlight`] decides whether a channel has capacity, and counts the frames queued here too. There
 //! is at most one pending flow control frame of each kind per channel.
+//!
+//! A sender without capacity reports that once per grant, and each report is followed by a grant without delay.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
 use arrow::buffer::Buffer;
@@ -13,7 +15,7 @@ use streamkeeper_dataflow::transport::in_flight::InFlight;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind};
 
 use super::credit::{SendWindow, cost};
-use super::frame::{Header, Kind, ProtocolViolation, encode_open};
+use super::frame::{Grant, Header, Kind, ProtocolViolation, encode_open};
 
 /// Maximum number of the peer's receivers whose local senders are not registered yet.
 const MAX_UNBOUND_RECEIVERS: usize = 1 << 16;
@@ -44,6 +46,8 @@ struct OutgoingChannel<W> {
     in_flight: InFlight,
     /// Whether the channel is in the `ready_senders` queue.
     is_ready: bool,
+    /// Whether a `Blocked` frame was queued since the last grant.
+    has_reported_block: bool,
     /// Whether the local sender was dropped.
     finished: bool,
     /// Whether the peer's receiver was dropped.
@@ -88,8 +92,15 @@ enum ChannelBinding {
 enum FlowControlFrame {
     Open(u64, ChannelId, u64),
     Grant(u64),
+    Blocked(u64),
     Close(u64),
     Heartbeat,
+}
+
+/// Credit that is yet to be granted to the peer.
+struct PendingGrant {
+    bytes: u64,
+    consumed_at: Instant,
 }
 
 /// The outgoing frames of one connection. `W` is woken when a channel has capacity again.
@@ -103,8 +114,10 @@ pub(super) struct Outbox<W> {
     unbound_receivers: HashMap<ChannelId, (u64, u64)>,
     ready_senders: VecDeque<SenderKey>,
     flow_control_frames: VecDeque<FlowControlFrame>,
-    /// The credit in bytes that is yet to be granted to the peer, by channel handle.
-    grants: HashMap<u64, u64>,
+    /// The grants that are not sent yet, by channel handle.
+    grants: HashMap<u64, PendingGrant>,
+    /// The handles of the local receivers whose senders wait for the next grant.
+    blocked_handles: HashSet<u64>,
 }
 
 impl<W: Clone> Outbox<W> {
@@ -118,6 +131,7 @@ impl<W: Clone> Outbox<W> {
             ready_senders: VecDeque::new(),
             flow_control_frames: VecDeque::new(),
             grants: HashMap::new(),
+            blocked_handles: HashSet::new(),
         }
     }
 
@@ -146,6 +160,7 @@ impl<W: Clone> Outbox<W> {
             queue: VecDeque::new(),
             in_flight: InFlight::new(capacity),
             is_ready: false,
+            has_reported_block: false,
             finished: false,
             closed: false,
         };
@@ -170,6 +185,7 @@ impl<W: Clone> Outbox<W> {
         }
         let has_room = outgoing.has_room();
         self.enqueue_if_ready(key);
+        self.report_block(key);
         has_room
     }
 
@@ -178,7 +194,9 @@ impl<W: Clone> Outbox<W> {
     pub(super) fn block_until_empty(&mut self, key: SenderKey) -> bool {
         let Some(outgoing) = self.senders.get_mut(&key) else { return false };
         outgoing.in_flight.block_until_empty();
-        outgoing.has_room()
+        let has_room = outgoing.has_room();
+        self.report_block(key);
+        has_room
     }
 
     /// Handles a dropped sender. Its queued frames are still delivered, unless no receiver ever opened the
@@ -219,6 +237,7 @@ impl<W: Clone> Outbox<W> {
             outgoing.open(handle, window)?;
         }
         self.enqueue_if_ready(key);
+        self.report_block(key);
         Ok(())
     }
 
@@ -226,17 +245,32 @@ impl<W: Clone> Outbox<W> {
     pub(super) fn on_grant(
         &mut self,
         handle: u64,
-        bytes: u64,
+        grant: Grant,
         now: Instant,
     ) -> Result<Option<W>, ProtocolViolation> {
         let Some(ChannelBinding::Sender(key)) = self.by_handle.get(&handle) else { return Ok(None) };
         let key = *key;
         let Some(outgoing) = self.senders.get_mut(&key) else { return Ok(None) };
-        outgoing.window.on_grant(bytes)?;
-        let has_room_again = outgoing.in_flight.taken(bytes, now) && !outgoing.closed;
+        outgoing.window.on_grant(grant.bytes)?;
+        outgoing.has_reported_block = false;
+
+        let consumed_at = now.checked_sub(grant.delay).unwrap_or(now);
+        let has_room_again = outgoing.in_flight.taken(grant.bytes, consumed_at) && !outgoing.closed;
         let woken = has_room_again.then(|| outgoing.waker.clone());
         self.enqueue_if_ready(key);
+        self.report_block(key);
         Ok(woken)
+    }
+
+    /// Handles a `Blocked` frame. Returns whether a delayed grant must be sent now.
+    pub(super) fn on_blocked(&mut self, handle: u64) -> bool {
+        self.blocked_handles.insert(handle);
+        self.grants.contains_key(&handle)
+    }
+
+    /// Handles a `Finish` frame: the peer's sender is gone.
+    pub(super) fn on_finish(&mut self, handle: u64) {
+        self.blocked_handles.remove(&handle);
     }
 
     /// Handles a `Close` frame: the peer's receiver is gone, so the sender is blocked permanently. Returns
@@ -265,38 +299,46 @@ impl<W: Clone> Outbox<W> {
         self.flow_control_frames.push_back(FlowControlFrame::Open(handle, id, window));
     }
 
-    /// Queues a credit grant for a local receiver. Returns all its credit that is not sent yet.
-    pub(super) fn grant(&mut self, handle: u64, bytes: u64) -> u64 {
-        let credit = self.grants.entry(handle).or_insert_with(|| {
+    /// Queues a credit grant for a local receiver. Returns whether it must be sent now: its sender is blocked, or the
+    /// unsent credit has reached `small_limit`.
+    pub(super) fn grant(&mut self, handle: u64, bytes: u64, small_limit: u64, now: Instant) -> bool {
+        let pending = self.grants.entry(handle).or_insert_with(|| {
             self.flow_control_frames.push_back(FlowControlFrame::Grant(handle));
-            0
+            PendingGrant { bytes: 0, consumed_at: now }
         });
-        *credit += bytes;
-        *credit
+        pending.bytes += bytes;
+        pending.consumed_at = now;
+        self.blocked_handles.remove(&handle) || pending.bytes >= small_limit
     }
 
-    /// Whether any channel has a frame that its credit allows.
-    pub(super) fn has_ready_sender(&self) -> bool {
-        !self.ready_senders.is_empty()
+    /// Whether a sender has a frame that its credit allows, or has to report that it is blocked.
+    pub(super) fn has_urgent_frame(&self) -> bool {
+        let is_report = |frame: &FlowControlFrame| matches!(frame, FlowControlFrame::Blocked(_));
+        !self.ready_senders.is_empty() || self.flow_control_frames.back().is_some_and(is_report)
     }
 
     /// Queues a `Close` frame for a dropped receiver.
     pub(super) fn close(&mut self, handle: u64) {
         self.grants.remove(&handle);
+        self.blocked_handles.remove(&handle);
         self.flow_control_frames.push_back(FlowControlFrame::Close(handle));
     }
 
     /// The next frame to write.
-    pub(super) fn next_frame(&mut self) -> Option<OutFrame> {
+    pub(super) fn next_frame(&mut self, now: Instant) -> Option<OutFrame> {
         while let Some(frame) = self.flow_control_frames.pop_front() {
             let (kind, handle, payload) = match frame {
                 FlowControlFrame::Open(handle, id, window) => {
                     (Kind::Open, handle, encode_open(&id, window).to_vec())
                 }
                 FlowControlFrame::Grant(handle) => match self.grants.remove(&handle) {
-                    Some(bytes) => (Kind::Grant, handle, bytes.to_le_bytes().to_vec()),
+                    Some(PendingGrant { bytes, consumed_at }) => {
+                        let delay = now.saturating_duration_since(consumed_at);
+                        (Kind::Grant, handle, Grant { bytes, delay }.encode())
+                    }
                     None => continue,
                 },
+                FlowControlFrame::Blocked(handle) => (Kind::Blocked, handle, Vec::new()),
                 FlowControlFrame::Close(handle) => (Kind::Close, handle, Vec::new()),
                 FlowControlFrame::Heartbeat => (Kind::Heartbeat, 0, Vec::new()),
             };
@@ -336,6 +378,18 @@ impl<W: Clone> Outbox<W> {
     /// The senders whose receivers are not closed, to be woken when the connection is lost.
     pub(super) fn wakers(&self) -> impl Iterator<Item = &W> {
         self.senders.values().filter(|outgoing| !outgoing.closed).map(|outgoing| &outgoing.waker)
+    }
+
+    /// Queues a `Blocked` frame if the sender waits for credit, and has not said so yet.
+    fn report_block(&mut self, key: SenderKey) {
+        let Some(outgoing) = self.senders.get_mut(&key) else { return };
+        if let Some(handle) = outgoing.handle
+            && !outgoing.closed
+            && !outgoing.in_flight.has_room()
+            && !std::mem::replace(&mut outgoing.has_reported_block, true)
+        {
+            self.flow_control_frames.push_back(FlowControlFrame::Blocked(handle));
+        }
     }
 
     fn enqueue_if_ready(&mut self, key: SenderKey) {

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use streamkeeper_dataflow::transport::network::{ChannelId, FrameKind};
 
 use super::credit::{CONTROL_COST, ReceiveWindow};
-use super::frame::{Kind, decode_grant, decode_open};
+use super::frame::{Grant, Kind, decode_open};
 use super::outbox::{OutFrame, Outbox};
 
 const CHANNELS: usize = 3;
@@ -21,6 +21,8 @@ enum Step {
     /// The producer sends a batch: the channel, and the size in bytes.
     Send(usize, usize),
     Watermark(usize),
+    /// The producer waits until the consumer has received everything.
+    BlockUntilEmpty(usize),
     /// The channel's receiver opens.
     Open(usize),
     Consume(usize),
@@ -36,6 +38,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (channel(), 1..CAPACITY as usize / 4).prop_map(|(c, size)| Step::Send(c, size)),
         2 => channel().prop_map(Step::Watermark),
         1 => channel().prop_map(Step::Open),
+        1 => channel().prop_map(Step::BlockUntilEmpty),
         4 => channel().prop_map(Step::Consume),
         5 => Just(Step::DeliverToConsumer),
         5 => Just(Step::DeliverToProducer),
@@ -57,6 +60,8 @@ struct ExchangeSimulation {
     receivers: HashMap<u64, Receiver>,
     to_consumer: VecDeque<OutFrame>,
     to_producer: VecDeque<OutFrame>,
+    /// Whether the consumer's writer was woken. All grants count as small, and no heartbeat takes them along.
+    is_consumer_awake: bool,
     /// By channel, the frames that were sent and those that were consumed.
     sent: Vec<Vec<(FrameKind, Vec<u8>)>>,
     consumed: Vec<Vec<(FrameKind, Vec<u8>)>>,
@@ -81,6 +86,7 @@ impl ExchangeSimulation {
             receivers: HashMap::new(),
             to_consumer: VecDeque::new(),
             to_producer: VecDeque::new(),
+            is_consumer_awake: false,
             sent: vec![Vec::new(); CHANNELS],
             consumed: vec![Vec::new(); CHANNELS],
             now: Instant::now(),
@@ -103,6 +109,7 @@ impl ExchangeSimulation {
         if let Entry::Vacant(entry) = self.receivers.entry(handle) {
             entry.insert(Receiver { window: ReceiveWindow::new(CAPACITY), frames: VecDeque::new() });
             self.consumer.open(handle, channel_id(channel), CAPACITY);
+            self.is_consumer_awake = true;
         }
     }
 
@@ -111,13 +118,13 @@ impl ExchangeSimulation {
         let Some(receiver) = self.receivers.get_mut(&handle) else { return };
         let Some((kind, frame)) = receiver.frames.pop_front() else { return };
         if let Some(bytes) = receiver.window.on_consumed(kind, frame.len()) {
-            self.consumer.grant(handle, bytes);
+            self.is_consumer_awake |= self.consumer.grant(handle, bytes, u64::MAX, self.now);
         }
         self.consumed[channel].push((kind, frame.to_vec()));
     }
 
     fn deliver_to_consumer(&mut self) -> bool {
-        self.to_consumer.extend(std::iter::from_fn(|| self.producer.next_frame()));
+        self.to_consumer.extend(std::iter::from_fn(|| self.producer.next_frame(self.now)));
         let Some(OutFrame { header, parts }) = self.to_consumer.pop_front() else { return false };
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         assert_eq!(header.length as usize, bytes.len());
@@ -125,6 +132,10 @@ impl ExchangeSimulation {
         let kind = match header.kind {
             Kind::Data => FrameKind::Data,
             Kind::Control => FrameKind::Control,
+            Kind::Blocked => {
+                self.is_consumer_awake |= self.consumer.on_blocked(header.handle);
+                return true;
+            }
             other => panic!("a producer sends no {other:?} here"),
         };
 
@@ -142,7 +153,9 @@ impl ExchangeSimulation {
     }
 
     fn deliver_to_producer(&mut self) -> bool {
-        self.to_producer.extend(std::iter::from_fn(|| self.consumer.next_frame()));
+        if std::mem::take(&mut self.is_consumer_awake) {
+            self.to_producer.extend(std::iter::from_fn(|| self.consumer.next_frame(self.now)));
+        }
         let Some(OutFrame { header, parts }) = self.to_producer.pop_front() else { return false };
         match header.kind {
             Kind::Open => {
@@ -150,8 +163,8 @@ impl ExchangeSimulation {
                 self.producer.on_open(header.handle, id, window).expect("opened once");
             }
             Kind::Grant => {
-                let bytes = decode_grant(&parts[0]).expect("a Grant");
-                let woken = self.producer.on_grant(header.handle, bytes, self.now);
+                let grant = Grant::decode(&parts[0]).expect("a Grant");
+                let woken = self.producer.on_grant(header.handle, grant, self.now);
                 if let Some(channel) = woken.expect("was in flight") {
                     self.has_room[channel] = true;
                 }
@@ -167,6 +180,9 @@ impl ExchangeSimulation {
         match *step {
             Step::Send(channel, size) => self.send(channel, FrameKind::Data, size),
             Step::Watermark(channel) => self.send(channel, FrameKind::Control, 9),
+            Step::BlockUntilEmpty(channel) => {
+                self.has_room[channel] = self.producer.block_until_empty(self.keys[channel]);
+            }
             Step::Open(channel) => self.open(channel),
             Step::Consume(channel) => self.consume(channel),
             Step::DeliverToConsumer => drop(self.deliver_to_consumer()),
@@ -238,11 +254,14 @@ fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
         vec![Buffer::from_vec(vec![1u8])],
         simulation.now
     ));
-    assert!(simulation.producer.next_frame().is_none());
+    assert!(simulation.producer.next_frame(simulation.now).is_none());
     assert_eq!(simulation.producer.wakers().count(), CHANNELS - 1);
 
     simulation.producer.finish(simulation.keys[0]);
-    assert!(simulation.producer.next_frame().is_none(), "no frame should be sent to a closed receiver");
+    assert!(
+        simulation.producer.next_frame(simulation.now).is_none(),
+        "no frame should be sent to a closed receiver"
+    );
 }
 
 #[test]
@@ -254,13 +273,14 @@ fn dropped_sender_finishes_after_its_frames_or_is_discarded_without_a_receiver()
         .producer
         .on_open(9, channel_id(1), CAPACITY)
         .expect("the receiver should wait for a new sender");
-    assert!(simulation.producer.next_frame().is_none());
+    assert!(simulation.producer.next_frame(simulation.now).is_none());
 
     simulation.producer.on_open(4, channel_id(0), CAPACITY).expect("opened");
     simulation.send(0, FrameKind::Data, 10);
     simulation.producer.finish(simulation.keys[0]);
-    let kinds: Vec<Kind> =
-        std::iter::from_fn(|| simulation.producer.next_frame()).map(|frame| frame.header.kind).collect();
+    let kinds: Vec<Kind> = std::iter::from_fn(|| simulation.producer.next_frame(simulation.now))
+        .map(|frame| frame.header.kind)
+        .collect();
     assert_eq!(kinds, [Kind::Data, Kind::Finish]);
 
     assert!(simulation.producer.on_open(9, channel_id(2), CAPACITY).is_err(), "a handle is used once");

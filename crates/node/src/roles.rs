@@ -21,7 +21,7 @@ use streamkeeper_cluster_access::Authenticator;
 use streamkeeper_cluster_common::error::Error as ClusterError;
 use streamkeeper_cluster_common::logs::{JobOutputFiles, LogFiles, LogNameLease, RotatingFile};
 use streamkeeper_cluster_common::process_warning::ProcessWarning;
-use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings};
+use streamkeeper_cluster_network::{NetworkEnvironment, NetworkSettings, SUBTASKS_PER_LANE};
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_dataflow::base::print;
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_jvm, state_memory};
@@ -41,9 +41,6 @@ use crate::{logging, secret_key, signals};
 
 /// How long a TaskManager tries to connect to another one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Number of threads for the data exchange's sockets.
-const EXCHANGE_THREADS: usize = 2;
 
 /// The default log directory of JobManagers and TaskManagers, relative to the current directory.
 /// `env.log.dir` overrides it.
@@ -599,8 +596,9 @@ fn start_task_manager(
     ];
     let warnings = exposure_warnings::log_all(own_warnings.into_iter().flatten().chain(warnings));
 
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(EXCHANGE_THREADS)
+        .worker_threads(cluster.slots().min(cores).div_ceil(SUBTASKS_PER_LANE).max(1))
         .thread_name("exchange")
         .enable_all()
         .build()

@@ -14,11 +14,13 @@ const PEER: &str = "0.0.0.0:1";
 const CAPACITY: usize = 10_000;
 
 fn hello(from: &str, to: &str) -> Vec<u8> {
-    let mut bytes = b"SKEX\x02\x00".to_vec();
+    let mut bytes = b"SKEX\x03\x00".to_vec();
     for address in [from, to] {
         bytes.extend((address.len() as u16).to_le_bytes());
         bytes.extend(address.as_bytes());
     }
+    let lane = 0;
+    bytes.push(lane);
     bytes
 }
 
@@ -112,10 +114,10 @@ fn misaddressed_or_malformed_handshake_is_rejected() {
         hello(other, a.address()),
         hello(a.address(), a.address()),
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
-        b"SKEX\x01\x00".to_vec(),
-        b"SKEX\x03\x00".to_vec(),
-        b"SKEX\x02\x00\xff\xff".to_vec(),
-        [b"SKEX\x02\x00\x02\x00", &b"\xff\xfe\x00\x00"[..]].concat(),
+        b"SKEX\x02\x00".to_vec(),
+        b"SKEX\x04\x00".to_vec(),
+        b"SKEX\x03\x00\xff\xff".to_vec(),
+        [b"SKEX\x03\x00\x02\x00", &b"\xff\xfe\x00\x00"[..]].concat(),
     ];
     for hello in hellos {
         let mut stream = TcpStream::connect(a.address()).expect("connected");
@@ -159,10 +161,10 @@ fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
 fn arbitrary_frames() -> impl Strategy<Value = Vec<u8>> {
     let payload = || prop::collection::vec(any::<u8>(), 0..80);
     let any_frame =
-        (0u8..9, 0u64..4, payload()).prop_map(|(kind, handle, bytes)| frame(kind, handle, &bytes));
+        (0u8..10, 0u64..4, payload()).prop_map(|(kind, handle, bytes)| frame(kind, handle, &bytes));
     let open =
         (0u64..4, prop::collection::vec(any::<u8>(), 44..=44)).prop_map(|(h, bytes)| frame(3, h, &bytes));
-    let grant = (0u64..4, any::<u64>()).prop_map(|(handle, bytes)| frame(4, handle, &bytes.to_le_bytes()));
+    let grant = (0u64..4, any::<[u8; 12]>()).prop_map(|(handle, grant)| frame(4, handle, &grant));
     let piece = prop_oneof![any_frame, open, grant, payload()];
     prop::collection::vec(piece, 0..20).prop_map(|pieces| pieces.concat())
 }
