@@ -3,8 +3,9 @@
 //! A slot runs one subtask of each vertex (Flink's default slot sharing), so a job needs as many slots as its
 //! highest parallelism.
 //!
-//! Invariant: a slot stays where it is while its TaskManager is available and has capacity. Each other slot
-//! goes to the TaskManager with the fewest slots of this job, and among those to the least utilized one, by
+//! Invariant: a slot stays where it is while its TaskManager is available and has capacity. Each other slot of a
+//! *packed* job joins the job's other slots, as long as their TaskManager has a core for each. The remaining slots
+//! go to the TaskManager with the fewest slots of this job, and among those to the least utilized one, by
 //! slots, CPU and state. Rebalancing by slot counts converges in one pass: a second pass moves nothing. The
 //! result is deterministic.
 //!
@@ -37,6 +38,8 @@ pub struct PlacementCandidate {
     pub zone: String,
     /// The sum of the TaskManager's CPU share and memory share that other jobs use, in thousandths.
     pub pressure: usize,
+    /// How many of the job's slots the TaskManager takes before the job is spread. It is 0 unless the job is packed.
+    pub packed_slots: usize,
 }
 
 /// Assigns each of a job's slots to a TaskManager. `current` holds each slot's present TaskManager, if any.
@@ -54,18 +57,30 @@ pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) ->
         }
     }
 
+    let mut unplaced_count = placed.iter().filter(|slot| slot.is_none()).count();
     for slot in placed.iter_mut().filter(|slot| slot.is_none()) {
-        let best = (0..hosts.len()).filter(|host| hosts[*host].has_room()).min_by(|a, b| {
-            let a = &hosts[*a];
-            let b = &hosts[*b];
-            a.job_slots.cmp(&b.job_slots).then_with(|| a.load().cmp(&b.load()))
-        })?;
+        let best = best_packing_host(&hosts, unplaced_count).or_else(|| best_spreading_host(&hosts))?;
         hosts[best].job_slots += 1;
+        unplaced_count -= 1;
         *slot = Some(best);
     }
 
     debug_assert!(!hosts.iter().any(Host::is_overbooked), "a TaskManager got more slots than it has free");
     placed.into_iter().map(|host| Some(hosts[host?].candidate.worker.clone())).collect()
+}
+
+/// The host that has most of the job's slots, or else can take most of its unplaced ones.
+fn best_packing_host(hosts: &[Host<'_>], unplaced_count: usize) -> Option<usize> {
+    let open = hosts.iter().enumerate().filter(|(_, host)| host.packing_room() > 0);
+    let best = open.min_by_key(|(_, host)| {
+        (Reverse(host.job_slots), Reverse(host.packing_room().min(unplaced_count)), host.load())
+    });
+    best.map(|(index, _)| index)
+}
+
+fn best_spreading_host(hosts: &[Host<'_>]) -> Option<usize> {
+    let open = hosts.iter().enumerate().filter(|(_, host)| host.has_room());
+    open.min_by_key(|(_, host)| (host.job_slots, host.load())).map(|(index, _)| index)
 }
 
 /// Evens out slot usage with few moves, and returns the new placements of the jobs that move. First each job
@@ -250,6 +265,12 @@ impl<'a> Host<'a> {
         self.candidate.used + self.job_slots < self.candidate.slots
     }
 
+    /// How many more of the job's slots can be packed here.
+    fn packing_room(&self) -> usize {
+        let free_slots = self.candidate.slots.saturating_sub(self.candidate.used);
+        free_slots.min(self.candidate.packed_slots).saturating_sub(self.job_slots)
+    }
+
     fn is_overbooked(&self) -> bool {
         self.job_slots > self.candidate.slots.saturating_sub(self.candidate.used)
     }
@@ -287,6 +308,24 @@ mod tests {
         let three = [candidate("c", 4, 0), candidate("b", 4, 0), candidate("a", 4, 0)];
         assert_eq!(place(&current, &three), Some(placed.clone()), "nothing moves");
         assert_eq!(place(&current, &three[..2]).expect("room"), ["c", "b", "c", "b"], "a is gone");
+    }
+
+    #[test]
+    fn packed_job_takes_few_hosts_and_at_most_one_slot_per_core_before_it_spreads() {
+        let placed = |current: &str, hosts: &[(&str, usize, usize)]| {
+            let current: Vec<_> =
+                current.chars().map(|host| (host != '-').then(|| host.to_string())).collect();
+            let host = |(worker, used, cores): &(&str, usize, usize)| PlacementCandidate {
+                packed_slots: *cores,
+                ..candidate(worker, 4, *used)
+            };
+            place(&current, &Vec::from_iter(hosts.iter().map(host))).expect("room").concat()
+        };
+        assert_eq!(placed("----", &[("a", 0, 4), ("b", 0, 4)]), "aaaa");
+        assert_eq!(placed("--", &[("a", 1, 4), ("b", 0, 4)]), "bb", "the less utilized host");
+        assert_eq!(placed("---", &[("a", 0, 2), ("b", 1, 4)]), "bbb", "the host that takes all");
+        assert_eq!(placed("b--", &[("a", 0, 4), ("b", 1, 4)]), "bbb", "the host of its other slots");
+        assert_eq!(placed("------", &[("a", 0, 2), ("b", 0, 2)]), "aabbab");
     }
 
     /// Rebalances jobs, written as one host letter per slot, over hosts with the given slot counts.

@@ -6,7 +6,8 @@
 //!
 //! Invariants: a round begins only for a TaskManager outside the [`IMBALANCE_TOLERANCE`]. A transfer gains
 //! more than it costs. It lowers the higher utilization of its pair, so under a constant load balancing ends.
-//! No job is spread less evenly over the TaskManagers, or over more zones, than before.
+//! No job is spread less evenly over the TaskManagers, or over more zones, than before. A packed job
+//! takes another TaskManager only to relieve a busy one.
 
 use super::load::SlotLoad;
 
@@ -24,6 +25,9 @@ pub const HORIZON_MS: f64 = 600_000.0;
 /// measurement noise.
 pub const MIN_GAIN_CORES: f64 = 0.05;
 const MIN_GAIN_FRACTION: f64 = 0.03;
+
+/// From this utilization on, a packed job needs another TaskManager. Below it, the exchange would only add CPU time.
+const MIN_UTILIZATION_TO_SPREAD: f64 = 0.5;
 
 /// The assumed speed at which a TaskManager restores state.
 const RESTORE_BYTES_PER_MS: f64 = 50_000.0;
@@ -59,6 +63,8 @@ pub struct BalanceJob {
     pub pause_ms: f64,
     /// Whether the job occupies slots. A small materialized table does not.
     pub takes_slots: bool,
+    /// Whether the job stays on as few TaskManagers as its load needs.
+    pub is_packed: bool,
 }
 
 /// A job's index, and the index of one of its slots.
@@ -212,7 +218,11 @@ impl<'a> Round<'a> {
             let slots = &self.jobs[slot.0].slots;
             let count = |host: usize| slots.iter().filter(|(slot_host, _)| *slot_host == host).count();
             let keeps_zone = slots.len() == 1 || self.hosts[from].zone == self.hosts[to].zone;
+            let adds_host = count(from) > 1 && count(to) == 0;
+            let may_add_host =
+                !self.jobs[slot.0].is_packed || self.hosts[from].utilization() >= MIN_UTILIZATION_TO_SPREAD;
             (is_within_job || keeps_zone && count(from) > count(to))
+                && (may_add_host || !adds_host)
                 && self.load(slot).state_bytes <= self.hosts[to].free_bytes
                 && (self.allows_placement)(slot.0, to)
         };
@@ -270,6 +280,7 @@ mod tests {
             slots: slots.iter().map(slot).collect(),
             pause_ms: 1_000.0,
             takes_slots: true,
+            is_packed: true,
         };
 
         let transfers = plan(hosts.into(), jobs.iter().map(job).collect(), &|_, _| true, 10);
@@ -311,6 +322,12 @@ mod tests {
             [],
             "the target is small"
         );
+    }
+
+    #[test]
+    fn packed_job_spreads_only_once_its_host_is_busy() {
+        assert_eq!(moved_slots(&[&[(0, 0.4); 4]], 0, |_| ()), []);
+        assert_eq!(moved_slots(&[&[(0, 0.6); 4]], 0, |_| ()).len(), 2);
     }
 
     #[test]

@@ -13,6 +13,8 @@ pub const ZONE_KEY: &str = "zone";
 pub struct PlacementOptions {
     /// `streamkeeper.load-balancing.enabled`.
     pub balances_load: bool,
+    /// Whether `taskmanager.load-balance.mode` asks to spread each job from its start.
+    pub spreads_slots: bool,
     /// `streamkeeper.blocklist.max-failures`; 0 disables the blocklist.
     pub max_failures: usize,
     /// `streamkeeper.blocklist.timeout`.
@@ -21,7 +23,12 @@ pub struct PlacementOptions {
 
 impl Default for PlacementOptions {
     fn default() -> Self {
-        Self { balances_load: true, max_failures: 3, block_timeout: Duration::from_secs(600) }
+        Self {
+            balances_load: true,
+            spreads_slots: false,
+            max_failures: 3,
+            block_timeout: Duration::from_secs(600),
+        }
     }
 }
 

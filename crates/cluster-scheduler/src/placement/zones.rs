@@ -59,7 +59,7 @@ mod tests {
             slots: 2,
             used,
             zone: zone.into(),
-            pressure: 0,
+            ..PlacementCandidate::default()
         };
         [("a", "1"), ("b", "1"), ("c", "2"), ("d", "2")].into_iter().zip(used).map(host).collect()
     }

@@ -16,6 +16,7 @@ pub(crate) const ZONE: &str = "streamkeeper.zone";
 const ZOOKEEPER_ZONES_KEY: &str = "streamkeeper.zookeeper.zones";
 const DRAIN_TIMEOUT_KEY: &str = "taskmanager.drain.timeout";
 const LOAD_BALANCING_KEY: &str = "streamkeeper.load-balancing.enabled";
+const BALANCE_MODE_KEY: &str = "taskmanager.load-balance.mode";
 const MAX_FAILURES_KEY: &str = "streamkeeper.blocklist.max-failures";
 const BLOCK_TIMEOUT_KEY: &str = "streamkeeper.blocklist.timeout";
 const LOCAL_RECOVERY_KEY: &str = "execution.state-recovery.from-local";
@@ -34,6 +35,12 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Boolean,
         "true",
         "whether running jobs move to [even out CPU use](../operations/placement.md#load-balancing)",
+    ),
+    setting(
+        BALANCE_MODE_KEY,
+        Kind::OneOf(&["NONE", "MIN_RESOURCES", "SLOTS", "TASKS"]),
+        "NONE",
+        "`SLOTS` or `TASKS`: spread each job over all TaskManagers [from its start](../operations/placement.md#load-balancing)",
     ),
     setting(
         MAX_FAILURES_KEY,
@@ -70,8 +77,10 @@ pub const SETTINGS: &[Setting] = &[
 impl ClusterConfig {
     /// A JobManager's settings for load balancing and the blocklist.
     pub fn placement(&self) -> PlacementOptions {
+        let mode = self.text(BALANCE_MODE_KEY).trim().to_ascii_uppercase();
         PlacementOptions {
             balances_load: self.is_true(LOAD_BALANCING_KEY),
+            spreads_slots: matches!(mode.as_str(), "SLOTS" | "TASKS"),
             max_failures: usize::try_from(self.0.integer(MAX_FAILURES_KEY)).unwrap_or_default(),
             block_timeout: self.0.duration(BLOCK_TIMEOUT_KEY),
         }

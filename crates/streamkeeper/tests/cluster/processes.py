@@ -40,6 +40,8 @@ class Cluster:
         ]
         if name in self.rest:
             keys += [f"rest.port={self.rest[name]}", f"jobmanager.rpc.port={self.rpc[name]}"]
+            # Small jobs would otherwise run on one TaskManager, and test no exchange between processes.
+            keys += ["taskmanager.load-balance.mode=SLOTS"]
         else:
             keys += [f"taskmanager.numberOfTaskSlots={self.slots}", f"taskmanager.resource-id={name}"]
         return [part for key in keys + self.keys for part in ("--set", key)]

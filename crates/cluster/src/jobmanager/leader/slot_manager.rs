@@ -73,6 +73,7 @@ pub(crate) struct SlotManager {
     excluded: BTreeMap<JobId, BTreeMap<WorkerId, String>>,
     /// The jobs of materialized tables.
     table_jobs: BTreeSet<JobId>,
+    unbounded_jobs: BTreeSet<JobId>,
     /// Whether the leader has lost its connection to ZooKeeper.
     suspended: bool,
     zones: BTreeMap<WorkerId, String>,
@@ -193,6 +194,17 @@ impl SlotManager {
         self.table_jobs.insert(job);
     }
 
+    /// Records that a job has an unbounded source.
+    pub(crate) fn mark_unbounded(&mut self, job: JobId) {
+        self.unbounded_jobs.insert(job);
+    }
+
+    /// Whether a job stays on few TaskManagers until load balancing spreads it. A bounded job uses all the CPU time
+    /// that it can get, so it is spread from its start.
+    pub(crate) fn is_packed(&self, job: JobId) -> bool {
+        self.options.balances_load && !self.options.spreads_slots && self.unbounded_jobs.contains(&job)
+    }
+
     /// Whether a job with this parallelism is in the shared pool, and takes no slot.
     pub(crate) fn is_shared(&self, job: JobId, slots: usize) -> bool {
         slots == 1 && self.table_jobs.contains(&job)
@@ -245,8 +257,11 @@ impl SlotManager {
         self.candidates(job, false).iter().map(|candidate| candidate.slots).sum()
     }
 
-    /// The number of TaskManagers that could host a job's slots.
-    pub(crate) fn eligible_host_count(&self, job: JobId) -> usize {
+    /// The number of TaskManagers over which a rescale spreads a job's slots.
+    pub(crate) fn spread_host_count(&self, job: JobId) -> usize {
+        if self.is_packed(job) {
+            return 1;
+        }
         self.candidates(job, false).iter().filter(|candidate| candidate.used < candidate.slots).count()
     }
 
@@ -264,6 +279,7 @@ impl SlotManager {
     pub(crate) fn release(&mut self, job: JobId) {
         self.reserved.remove(&job);
         self.table_jobs.remove(&job);
+        self.unbounded_jobs.remove(&job);
         self.blocklist.remove_job(job);
         self.loads.remove_job(job);
         self.health.remove_job(job);

@@ -171,7 +171,7 @@ fn preferred_slot_hosts(
         return before.into_iter().map(Some).collect();
     }
 
-    let hosts = context.slots.lock().eligible_host_count(job);
+    let hosts = context.slots.lock().spread_host_count(job);
     let best = placement::rescaled(&assignment.slots, slots, graph.max_parallelism, hosts);
     let slots: Vec<Option<Worker>> =
         best.into_iter().map(|slot| slot.map(|slot| before[slot].clone())).collect();

@@ -144,6 +144,9 @@ fn try_start(
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);
+    if graph.is_unbounded() {
+        context.slots.lock().mark_unbounded(job);
+    }
     if recovered.details.is_none() {
         let directory = checkpoints::directory_for_new_job(context, &settings)?;
         is_pointer_outdated = roll_forward::roll_forward_unplaced_job(

@@ -181,6 +181,15 @@ impl SlotManager {
         candidates
     }
 
+    /// How many slots of a packed job a TaskManager takes: one per core, or all until it has reported its cores.
+    fn packed_slots(&self, job: JobId, worker: &WorkerId) -> usize {
+        match self.loads.process(worker).cores {
+            _ if !self.is_packed(job) => 0,
+            0 => usize::MAX,
+            cores => cores as usize,
+        }
+    }
+
     fn candidates_where(
         &self,
         job: JobId,
@@ -203,6 +212,7 @@ impl SlotManager {
                         .min(slots.saturating_sub(self.reserved_count(job, is_shared, worker))),
                     zone: self.zone(worker).to_owned(),
                     pressure: self.loads.pressure(worker, other_jobs_usage.load),
+                    packed_slots: self.packed_slots(job, worker),
                 }
             })
             .collect()

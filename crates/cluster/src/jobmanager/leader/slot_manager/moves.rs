@@ -38,6 +38,8 @@ pub(crate) type MovableJobs = BTreeMap<JobId, f64>;
 impl SlotManager {
     /// Evens out slot counts within each zone, for the jobs that `is_movable` selects.
     pub(crate) fn rebalance(&self, is_movable: impl Fn(JobId) -> bool) -> BTreeMap<JobId, Vec<WorkerId>> {
+        // Moving single slots would spread a packed job.
+        let is_movable = |job| is_movable(job) && !(self.is_packed(job) && self.reserved(job).len() > 1);
         let mut moves = Vec::new();
         for is_shared in [false, true] {
             let mut zones: BTreeMap<&str, BTreeMap<WorkerId, usize>> = BTreeMap::new();
@@ -46,7 +48,7 @@ impl SlotManager {
                 zones.entry(self.zone(worker)).or_default().insert(worker.clone(), capacity);
             }
             let jobs = self.reserved_in(is_shared).map(|(job, slots)| (*job, slots.clone())).collect();
-            moves.extend(zones.values().flat_map(|hosts| rebalance(&jobs, hosts, &is_movable)));
+            moves.extend(zones.values().flat_map(|hosts| rebalance(&jobs, hosts, is_movable)));
         }
         moves
             .into_iter()
@@ -158,7 +160,11 @@ impl SlotManager {
                 .zip(loads)
                 .map(|(worker, load)| Some((workers.binary_search(&worker).ok()?, *load)));
             let slots = slots.collect::<Option<Vec<_>>>()?;
-            Some((*job, BalanceJob { slots, pause_ms: *pause_ms, takes_slots: !self.uses_shared_pool(*job) }))
+            let takes_slots = !self.uses_shared_pool(*job);
+            Some((
+                *job,
+                BalanceJob { slots, pause_ms: *pause_ms, takes_slots, is_packed: self.is_packed(*job) },
+            ))
         };
 
         let (ids, jobs): (Vec<JobId>, Vec<BalanceJob>) = movable.iter().filter_map(to_balance_job).unzip();
