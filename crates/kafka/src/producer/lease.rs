@@ -8,8 +8,8 @@
 //! of the successor's records.
 //!
 //! Not every producer has such a successor, so it also checks its lease before each request. A request that is stuck in
-//! a socket during a network partition would still arrive afterwards, so a thread resets the connections when the lease
-//! ends.
+//! a socket during a network partition would still arrive afterwards, so one thread of the process resets the connections
+//! when a lease ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,7 @@ type SocketsByBroker = Mutex<BTreeMap<i32, TcpStream>>;
 
 pub(super) struct ProducerLease {
     is_held: IsHeld,
-    /// The produce connections of a non-transactional producer. The thread ends when they are dropped.
+    /// The produce connections of a non-transactional producer. They are watched until they are dropped.
     sockets: Option<Arc<SocketsByBroker>>,
 }
 
@@ -93,29 +93,52 @@ impl ProducerLease {
 
         let sockets = match &self.sockets {
             Some(sockets) => sockets,
-            None => self.sockets.insert(spawn_watcher(Arc::clone(&self.is_held))?),
+            None => self.sockets.insert(watched_sockets(Arc::clone(&self.is_held))?),
         };
         sockets.lock().insert(broker, socket.try_clone()?);
         Ok(())
     }
 }
 
-fn spawn_watcher(is_held: IsHeld) -> io::Result<Arc<SocketsByBroker>> {
+struct WatchedProducer {
+    sockets: Weak<SocketsByBroker>,
+    is_held: IsHeld,
+}
+
+/// The producers of the process. The thread runs as long as there is one.
+static WATCHED: Mutex<Vec<WatchedProducer>> = Mutex::new(Vec::new());
+
+fn watched_sockets(is_held: IsHeld) -> io::Result<Arc<SocketsByBroker>> {
+    let mut watched = WATCHED.lock();
+    if watched.is_empty() {
+        std::thread::Builder::new().name("kafka-lease".into()).spawn(watch)?;
+    }
     let sockets = Arc::default();
-    let watched = Arc::downgrade(&sockets);
-    std::thread::Builder::new().name("kafka-lease".into()).spawn(move || watch(&watched, &is_held))?;
+    watched.push(WatchedProducer { sockets: Arc::downgrade(&sockets), is_held });
     Ok(sockets)
 }
 
-fn watch(sockets: &Weak<SocketsByBroker>, is_held: &IsHeld) {
+fn watch() {
     loop {
         std::thread::sleep(WATCH_INTERVAL);
-        let Some(sockets) = sockets.upgrade() else { return };
-        if !is_held() {
+        let mut watched = WATCHED.lock();
+        watched.retain(WatchedProducer::check_lease);
+        if watched.is_empty() {
+            return;
+        }
+    }
+}
+
+impl WatchedProducer {
+    /// Resets the connections if the lease has ended. Returns whether the producer still exists.
+    fn check_lease(&self) -> bool {
+        let Some(sockets) = self.sockets.upgrade() else { return false };
+        if !(self.is_held)() {
             for socket in std::mem::take(&mut *sockets.lock()).into_values() {
                 // This wakes the producer, which closes the socket. It fails only if the socket is disconnected.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }
+        true
     }
 }
