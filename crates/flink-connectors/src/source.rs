@@ -332,6 +332,10 @@ impl SourceReader<RecordBatch> for JarReader {
         !self.is_started || !self.frames.is_empty()
     }
 
+    fn can_pause(&self) -> bool {
+        true
+    }
+
     fn defers_checkpoint(&mut self) -> bool {
         // Do not defer once finished: the task no longer polls, so it would never consume the frames that
         // precede the STATE frame.

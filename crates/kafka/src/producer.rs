@@ -82,8 +82,6 @@ pub struct Producer {
     topic_limits: TopicLimits,
     /// The size of the records in all open batches.
     open_bytes: usize,
-    /// When [`Producer::poll`] last sealed the open batches.
-    lingered_at: Instant,
     /// Bytes of records that were sealed into batches since `buffer.memory` was last enforced.
     sealed_bytes: usize,
     /// When to refresh the partitions and their leaders.
@@ -150,7 +148,6 @@ impl Producer {
             batch_size,
             topic_limits: TopicLimits::default(),
             open_bytes: 0,
-            lingered_at: now,
             sealed_bytes: 0,
             refresh_at: now,
             backoff: BACKOFF,

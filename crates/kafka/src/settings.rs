@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_net::failure::ServiceId;
@@ -15,6 +16,9 @@ use crate::tls::Tls;
 /// The maximum number of in-flight produce requests per broker. A broker recognizes duplicates of only a
 /// producer's last five batches.
 pub(crate) const MAX_IN_FLIGHT: usize = 5;
+
+/// Returns how long a fetcher pauses after it has caught up, so that it fetches the next records together.
+pub type Pace = Box<dyn FnMut() -> Duration>;
 
 /// Connection, consumer and producer settings for a Kafka cluster.
 #[derive(Clone)]
@@ -41,8 +45,8 @@ pub struct Settings {
     pub fetch_max_wait: Duration,
     /// Whether `fetch.min.bytes` or `fetch.max.wait.ms` is set. Fetches are then not paced.
     pub(crate) has_fetch_timing: bool,
-    /// How long a consumer that has caught up may delay records, to fetch them together. The default is zero.
-    pub latency_budget: Duration,
+    /// Creates the pace of each of a consumer's fetchers. Without one, they never pause.
+    pub new_pace: Option<Arc<dyn Fn() -> Pace + Send + Sync>>,
     /// `fetch.max.bytes`.
     pub fetch_max_bytes: i32,
     /// `max.partition.fetch.bytes`.
@@ -237,7 +241,7 @@ impl Settings {
             fetch_max_wait: p.millis("fetch.max.wait.ms", 500)?,
             has_fetch_timing: configured.contains_key("fetch.min.bytes")
                 || configured.contains_key("fetch.max.wait.ms"),
-            latency_budget: Duration::ZERO,
+            new_pace: None,
             fetch_max_bytes: p.number("fetch.max.bytes", 50 << 20)?,
             has_partition_fetch_limit: configured.contains_key("max.partition.fetch.bytes"),
             partition_max_bytes: p.number("max.partition.fetch.bytes", 1 << 20)?,

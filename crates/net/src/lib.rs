@@ -10,7 +10,6 @@
 //! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: the proxy variables of the environment
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
-//! - [`tick`]: when a reader of a live stream asks its server again
 //! - [`endpoints`]: the services that each job connects to, and those that seem unreachable
 //! - [`duplex_tls`]: a TLS session with a reader thread and a writer thread
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
@@ -38,5 +37,4 @@ pub mod reserved_port;
 pub mod response;
 pub mod scram;
 pub mod stream;
-pub mod tick;
 pub mod transfer;

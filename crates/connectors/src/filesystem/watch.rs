@@ -413,6 +413,10 @@ impl SourceReader<RecordBatch> for WatchingReader {
         self.bundle.as_mut().and_then(|(_, splits)| splits.pop_front())
     }
 
+    fn can_pause(&self) -> bool {
+        self.shares.iter().all(|share| share.queued_ms.is_empty())
+    }
+
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
         if let Some((id, _)) = self.bundle.take_if(|(_, splits)| splits.is_empty()) {
             return Ok(Poll::SplitEnd(id));

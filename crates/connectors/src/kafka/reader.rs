@@ -12,6 +12,7 @@ use streamkeeper_dataflow::api::operator::OperatorContext;
 use streamkeeper_dataflow::api::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::base::ids::CheckpointId;
 use streamkeeper_dataflow::base::notice::{self, Notices};
+use streamkeeper_dataflow::base::tick::Tick;
 use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_dataflow::data::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -76,7 +77,12 @@ impl Source<RecordBatch> for KafkaSource {
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
         let mut source = self.clone();
         if !self.is_bounded() {
-            source.settings.latency_budget = context.latency_budget();
+            let latency_budget = context.latency_budget();
+            source.settings.new_pace = Some(Arc::new(move || {
+                let mut tick = Tick::new(latency_budget);
+                // The records wait in the broker's log, which has no limit.
+                Box::new(move || tick.pause_after_step(0))
+            }));
         }
         Ok(Box::new(Reader {
             source,

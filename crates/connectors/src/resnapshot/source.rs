@@ -80,6 +80,10 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
         self.snapshot_split.is_some() || self.inner.defers_checkpoint()
     }
 
+    fn can_pause(&self) -> bool {
+        self.inner.can_pause()
+    }
+
     fn is_in_transaction(&self) -> bool {
         self.inner.is_in_transaction()
     }

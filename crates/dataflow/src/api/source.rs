@@ -115,6 +115,12 @@ pub trait SourceReader<B> {
         false
     }
 
+    /// Whether the task may pause after `poll` has run dry, to read the next records together. That saves CPU time on
+    /// a live stream. The reader's input must be able to buffer at least 2,000 records or 128 KiB meanwhile.
+    fn can_pause(&self) -> bool {
+        false
+    }
+
     /// Whether a pending checkpoint must wait for more records, such as the rest of a transaction. The task
     /// keeps polling and asks again. The wait does not count towards the checkpoint's timeout, so the reader
     /// must bound it.

@@ -10,7 +10,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Instant;
 
 use streamkeeper_diagnostics::sql_state::SqlState;
 use streamkeeper_diagnostics::warn;
@@ -33,11 +32,10 @@ use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
 use crate::spill::machine;
-use crate::task::bursts::BURST_DURATION;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::mailbox::{Mail, Mailbox};
 use crate::task::progress::FedSinks;
-use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};
+use crate::task::{ExpectedStep, PacingSetup, Reassignment, TaskEvent, TaskSetup};
 use crate::transport::channel::Signal;
 use crate::transport::exchange::{EdgeSetup, Peer};
 use crate::transport::network::EdgeId;
@@ -270,7 +268,7 @@ impl ExecutorLoop {
                 is_fresh_start: deployment.restore.is_none(),
                 expects_checkpoints: graph.expects_checkpoints(),
                 latency_budget: vertex.source_delay(),
-                awaits_bursts: graph.is_unbounded() && !self.setup.buffer_timeout.is_zero(),
+                arrivals: vertex.arrivals,
                 awaits_resnapshot,
                 fresh_operators: fresh_operators.clone(),
                 records_backlog,
@@ -390,7 +388,6 @@ impl ExecutorLoop {
                     max_parallelism: graph.max_parallelism,
                     capacity_bytes: self.setup.channel_capacity_bytes,
                     buffer_timeout: self.setup.buffer_timeout,
-                    waits_for_full_batches: graph.vertices[edge.to].waits_for_full_batches(),
                     may_delay_watermarks: !graph.vertices.iter().any(|vertex| vertex.reads_in_order),
                     edge: EdgeId { job: self.setup.job, generation: u64::from(*attempt), index: edge.index },
                     network: self.setup.network.as_deref(),
@@ -440,7 +437,9 @@ impl ExecutorLoop {
                     match driver.step()? {
                         Schedule::Now => {}
                         Schedule::OnSignal(deadline) => driver.control.signal().wait(deadline),
-                        Schedule::AfterBurst(deadline) => await_burst(driver.control.signal(), deadline),
+                        Schedule::AfterArrivals(expected) => {
+                            await_arrivals(driver.control.signal(), expected)
+                        }
                         Schedule::Never => return Ok(()),
                     }
                     if driver.id != task {
@@ -496,12 +495,9 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".into())
 }
 
-/// Waits for a notification, and then for the rest of a burst, but not beyond `deadline`.
-fn await_burst(signal: &Signal, deadline: Option<Instant>) {
-    signal.wait(deadline);
-    let left = deadline.map_or(BURST_DURATION, |deadline| deadline.saturating_duration_since(Instant::now()));
-    // Nothing waits for the signal meanwhile, so the producers need no system call to notify it.
-    std::thread::sleep(left.min(BURST_DURATION));
-    // The next step reads what has arrived.
-    signal.take();
+fn await_arrivals(signal: &Signal, expected: ExpectedStep) {
+    match expected.arrivals.next(expected.last_rows_at) {
+        Some(period) => signal.wait_through(period, expected.deadline),
+        None => signal.wait(expected.deadline),
+    }
 }

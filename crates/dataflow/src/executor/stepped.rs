@@ -7,8 +7,8 @@ use std::time::Instant;
 use super::{Event, ExecutorLoop, ExecutorSetup, TaskExecutor};
 use crate::base::ids::TaskId;
 use crate::base::monotonic;
-use crate::task::TaskEvent;
 use crate::task::driver::{Schedule, TaskDriver};
+use crate::task::{ExpectedStep, TaskEvent};
 
 /// The event loop behind a [`TaskExecutor`].
 pub struct SteppedExecutor {
@@ -63,7 +63,8 @@ impl SteppedTask {
     /// Whether the task's thread would be runnable. A waiting task runs only after a notification or at its
     /// deadline. A lost wake-up therefore hangs the task in a simulation, as it would in production.
     pub fn is_runnable(&mut self) -> bool {
-        if let Schedule::OnSignal(deadline) | Schedule::AfterBurst(deadline) = self.schedule
+        if let Schedule::OnSignal(deadline) | Schedule::AfterArrivals(ExpectedStep { deadline, .. }) =
+            self.schedule
             && (self.driver.control.signal().take()
                 || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
         {
@@ -75,7 +76,7 @@ impl SteppedTask {
     /// When the task wakes without a notification.
     pub fn deadline(&self) -> Option<Instant> {
         match self.schedule {
-            Schedule::OnSignal(deadline) | Schedule::AfterBurst(deadline) => deadline,
+            Schedule::OnSignal(deadline) | Schedule::AfterArrivals(ExpectedStep { deadline, .. }) => deadline,
             Schedule::Now | Schedule::Never => None,
         }
     }

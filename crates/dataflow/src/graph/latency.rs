@@ -1,18 +1,19 @@
 //! Derives how long each task may delay rows from what the readers of the job's results can observe.
 //!
 //! A live stream costs mostly wake-ups and system calls, which larger batches save. The budget is spent once, where
-//! rows enter the job: a source that has caught up fetches once per budget. Exchanges wait for fuller batches only
-//! if a barrier or a watermark pushes their rows along in time anyway.
+//! rows enter the job: a source that has caught up takes a [step](crate::base::tick) once per budget.
 //!
 //! A source without a budget still takes steps under load. They are shorter than the buffer timeout for which Flink
 //! holds the same rows in a shuffle.
 //!
 //! Invariant: the budget changes when rows are processed, and never which results they give.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::time::Duration;
 
 use super::{JobGraph, OutEdge, Vertex};
+use crate::base::tick::Arrivals;
 
 /// Longer delays save little more, and make a source's metrics jump.
 const MAX_BUDGET: Duration = Duration::from_secs(1);
@@ -71,9 +72,12 @@ impl Vertex {
         self.latency_budget.map_or(self.longest_step, |budget| budget.duration)
     }
 
-    /// Whether the exchanges into this vertex need not send partial batches when their input runs dry.
-    pub(crate) fn waits_for_full_batches(&self) -> bool {
-        self.latency_budget.is_some_and(|budget| budget.reason != DelayReason::MiniBatch)
+    /// When the vertex's output arrives at its consumers.
+    fn departures(&self) -> Option<Arrivals> {
+        if self.unbounded {
+            return Some(Arrivals { interval: self.source_delay(), hops: 1 });
+        }
+        self.arrivals.map(|arrivals| Arrivals { hops: arrivals.hops + 1, ..arrivals })
     }
 
     /// Unlike [`Self::is_sink`], this ignores side outputs.
@@ -134,6 +138,17 @@ impl JobGraph {
             let own_sink = vertex.ends_in_sink().then(|| buffer_timeout.mul_f64(DIRECT_STEP));
             let shortest = vertex.awaited_edges().map(step_through).chain(own_sink).min();
             self.vertices[id].longest_step = shortest.unwrap_or_default();
+        }
+        self.derive_arrivals();
+    }
+
+    /// Tells each vertex when the rows of its most frequently stepping source arrive.
+    fn derive_arrivals(&mut self) {
+        for id in 0..self.vertices.len() {
+            let producers = self.vertices[id].inputs.iter().map(|edge| &self.vertices[edge.from]);
+            let arrivals = producers.filter_map(Vertex::departures);
+            self.vertices[id].arrivals =
+                arrivals.min_by_key(|arrivals| (arrivals.interval, Reverse(arrivals.hops)));
         }
     }
 

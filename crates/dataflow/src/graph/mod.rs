@@ -207,6 +207,8 @@ pub struct Vertex {
     latency_budget: Option<LatencyBudget>,
     /// How long its input may be delayed under load, if it has no budget.
     longest_step: std::time::Duration,
+    /// When the steps of the sources upstream reach the vertex.
+    pub(crate) arrivals: Option<crate::base::tick::Arrivals>,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,
     /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
@@ -268,6 +270,7 @@ impl Vertex {
             routes_tables: false,
             latency_budget: None,
             longest_step: std::time::Duration::ZERO,
+            arrivals: None,
             first_input: None,
             aligns_transactions: false,
             cuts_frequently: false,

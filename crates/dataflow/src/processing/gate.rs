@@ -77,8 +77,6 @@ const WIDE_GATE_CHANNELS: usize = 3;
 const COALESCE_ROWS: usize = 4096;
 /// Copying a larger batch costs more than an operator's fixed cost per batch.
 const COALESCE_BYTES: usize = 256 << 10;
-/// A batch with fewer rows costs mostly an operator's fixed cost.
-const SMALL_BATCH_ROWS: usize = 64;
 
 struct InputChannel<B> {
     receiver: Box<dyn Receiver<B>>,
@@ -163,8 +161,6 @@ pub(crate) struct Gate<B> {
     /// Elements that were received for coalescing, with their channels: batches, then at most one control
     /// element per channel. No channel is read until they have been processed.
     received: VecDeque<(usize, Element<B>)>,
-    /// The number of small batches that were received for coalescing, since the task last asked.
-    small_batch_count: usize,
     /// Whether channels are read in the order of their watermarks (an *ordered* gate).
     reads_in_watermark_order: bool,
     /// The input that is read first. The other inputs are blocked until it has ended.
@@ -218,7 +214,6 @@ impl<B: Rows> Gate<B> {
             channels,
             next_channel: 0,
             received: VecDeque::new(),
-            small_batch_count: 0,
             reads_in_watermark_order: in_order,
             first_input: None,
             closed_tick: 0,
@@ -278,11 +273,6 @@ impl<B: Rows> Gate<B> {
     /// Records that this checkpoint was triggered, so its barriers are expected.
     pub(crate) fn announce(&mut self, checkpoint: CheckpointId) {
         self.announced_checkpoint = self.announced_checkpoint.max(checkpoint);
-    }
-
-    /// The number of small batches that a wide gate has received since the last call.
-    pub(crate) fn take_small_batch_count(&mut self) -> usize {
-        std::mem::take(&mut self.small_batch_count)
     }
 
     /// Whether a checkpoint is in progress whose barrier has not arrived on every channel.
@@ -452,7 +442,6 @@ impl<B: Rows> Gate<B> {
             }
         }
 
-        self.small_batch_count += batches.iter().filter(|batch| batch.num_rows() < SMALL_BATCH_ROWS).count();
         let batches = B::coalesce(batches)?.into_iter().map(|batch| (first, Element::Batch(batch)));
         self.received.extend(batches.chain(controls));
         Ok(())

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Reassignment, Step, TaskBody, TaskEvent, TaskFactory, TaskSetup};
+use super::{ExpectedStep, Reassignment, Step, TaskBody, TaskEvent, TaskFactory, TaskSetup};
 use crate::api::interrupt::control::TaskControl;
 use crate::base::error::OperatorResult;
 use crate::base::ids::TaskId;
@@ -19,8 +19,8 @@ pub(crate) enum Schedule {
     Now,
     /// Run when the task's signal is notified, or at the deadline.
     OnSignal(Option<Instant>),
-    /// Like `OnSignal`, but preferably a [burst's duration](super::bursts) after the notification.
-    AfterBurst(Option<Instant>),
+    /// Like `OnSignal`, but preferably once all rows of the sources' next step have arrived.
+    AfterArrivals(ExpectedStep),
     /// The task has exited.
     Never,
 }
@@ -73,7 +73,7 @@ impl TaskDriver {
                 let schedule = match body.step()? {
                     Step::Continue => Schedule::Now,
                     Step::Wait(deadline) => Schedule::OnSignal(deadline),
-                    Step::AwaitBurst(deadline) => Schedule::AfterBurst(deadline),
+                    Step::AwaitArrivals(expected) => Schedule::AfterArrivals(expected),
                     Step::Exit => return Ok(Schedule::Never),
                     Step::Reassign(reassignment) => {
                         let Reassignment { factory, setup } = *reassignment;

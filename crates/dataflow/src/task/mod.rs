@@ -7,7 +7,6 @@
 
 mod aligned;
 mod backlog;
-pub(crate) mod bursts;
 mod catch_up;
 pub(crate) mod driver;
 mod idle_position;
@@ -44,6 +43,7 @@ use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::fencing::{FencingToken, Lease};
 use crate::base::ids::{CheckpointId, TaskId, VertexId};
 use crate::base::shared_file::Uploader;
+use crate::base::tick::Arrivals;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::key_group::range_of;
 use crate::data::live_config::ConfigSnapshot;
@@ -161,8 +161,8 @@ pub(crate) struct TaskSetup {
     pub(crate) expects_checkpoints: bool,
     /// How long a source may delay its rows.
     pub(crate) latency_budget: Duration,
-    /// Whether the task may delay its input to complete a [burst](bursts).
-    pub(crate) awaits_bursts: bool,
+    /// When the task's input arrives, if the sources upstream take steps.
+    pub(crate) arrivals: Option<Arrivals>,
     /// Whether the first barrier may wait for a snapshot that replaces the contents of a sink.
     pub(crate) awaits_resnapshot: bool,
     /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
@@ -279,14 +279,22 @@ pub(crate) trait TaskBody {
     fn into_operators(self: Box<Self>) -> Box<dyn Any>;
 }
 
+/// The wait of a task whose last input came from a step of the sources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ExpectedStep {
+    pub(crate) arrivals: Arrivals,
+    pub(crate) last_rows_at: Instant,
+    pub(crate) deadline: Option<Instant>,
+}
+
 /// The outcome of a step.
 #[must_use]
 pub(crate) enum Step {
     Continue,
     /// There is nothing to do until the task's signal is notified, or until the deadline.
     Wait(Option<Instant>),
-    /// Like `Wait`, and a notification is followed by a pause for the rest of a [burst](bursts).
-    AwaitBurst(Option<Instant>),
+    /// Like `Wait`, but the task sleeps through the arrivals of the sources' next step.
+    AwaitArrivals(ExpectedStep),
     Exit,
     /// The task continues as another subtask, reusing its operators.
     Reassign(Box<Reassignment>),

@@ -1,14 +1,15 @@
 //! A task that reads from channels.
 
 use std::any::Any;
+use std::time::Instant;
 
-use super::bursts::Bursts;
 use super::inputs::AnyInput;
 use super::mailbox::Mail;
 use crate::api::node::OperatorNode;
 use crate::api::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::Subtask;
+use crate::base::tick::Arrivals;
 use crate::base::{fault, monotonic};
 use crate::data::batch::Batch;
 use crate::data::element::{Barrier, BarrierKind};
@@ -17,14 +18,19 @@ use crate::monitoring::stall::Wait;
 use crate::processing::gate::{Gate, GateEvent};
 use crate::processing::pacing::queue::QueuedRows;
 use crate::task::shared::{ArrivedBarrier, ReusedOperators, TaskCore, WaitFor};
-use crate::task::{Step, TaskBody, TaskSetup};
+use crate::task::{ExpectedStep, Step, TaskBody, TaskSetup};
 use crate::transport::channel::Receiver;
+
+/// A larger batch suggests a backlog, whose producers must not wait for a sleeping consumer.
+const MAX_STEP_BATCH_BYTES: usize = 128 << 10;
 
 struct OperatorTask<I, O> {
     shared: TaskCore<I, O>,
     gate: Gate<I>,
-    /// `None` if the task never waits for the rest of a burst.
-    bursts: Option<Bursts>,
+    /// `None` if the sources take no steps, or the task has a single channel.
+    arrivals: Option<Arrivals>,
+    /// When the last batch was read, unless it was large.
+    small_batch_at: Option<Instant>,
     /// The producer of each of the gate's channels.
     producers: Vec<Subtask>,
     /// Whether the task has sent its first element to its consumers.
@@ -78,7 +84,8 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     Ok(Box::new(OperatorTask {
         shared,
         gate,
-        bursts: setup.awaits_bursts.then(Bursts::default),
+        arrivals: setup.arrivals.filter(|_| producers.len() > 1),
+        small_batch_at: None,
         producers,
         has_begun: false,
         draining: false,
@@ -107,12 +114,11 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
             let (reason, channels) = self.gate.awaited_channels();
             Wait::new(reason, channels.map(|channel| self.producers[channel]))
         })?;
-        let expects_burst = self.bursts.as_ref().is_some_and(Bursts::are_frequent);
-        Ok(match step {
-            Step::Wait(deadline) if expects_burst && !self.gate.expects_barrier() => {
-                Step::AwaitBurst(deadline)
+        Ok(match (step, self.arrivals, self.small_batch_at) {
+            (Step::Wait(deadline), Some(arrivals), Some(last_rows_at)) if !self.gate.expects_barrier() => {
+                Step::AwaitArrivals(ExpectedStep { arrivals, last_rows_at, deadline })
             }
-            other => other,
+            (step, ..) => step,
         })
     }
 
@@ -193,11 +199,8 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn read(&mut self) -> OperatorResult<bool> {
         self.shared.note_reading();
         let event = self.next_event()?;
-        let small_batch_count = self.gate.take_small_batch_count();
-        if let Some(bursts) = &mut self.bursts
-            && small_batch_count > 0
-        {
-            bursts.on_batches(small_batch_count, monotonic::now());
+        if let (GateEvent::Batch { batch, .. }, Some(_)) = (&event, self.arrivals) {
+            self.small_batch_at = (batch.num_bytes() <= MAX_STEP_BATCH_BYTES).then(monotonic::now);
         }
 
         // If the event is a watermark, forward it before calling `begin`. Otherwise consumers would start

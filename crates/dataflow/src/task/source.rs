@@ -2,11 +2,13 @@
 
 mod barriers;
 mod event_time;
+mod steps;
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::steps::Steps;
 use super::mailbox::Mail;
 use crate::api::node::{OperatorNode, SourceNode};
 use crate::api::operator::{Operator, OperatorContext, Output};
@@ -49,6 +51,9 @@ struct SourceTask<S, B> {
     generators: Vec<(String, Box<dyn WatermarkGenerator<S>>)>,
     splits: SplitWatermarks,
     backlog: BacklogGauges,
+    /// `None` if the source is bounded, or must not delay its rows.
+    steps: Option<Steps>,
+    latency_budget: Duration,
     /// The watermarks within the current batch. The buffer is reused across batches.
     cuts: Vec<WatermarkCut>,
     /// The earliest time for a watermark on which no result depends. `None` if every advance is emitted.
@@ -117,6 +122,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     // A reader that spends the latency budget sees a record that much later, and must not seem idle meanwhile.
     let idle_timeout = idle_timeout.map(|timeout| timeout.saturating_add(setup.latency_budget));
     let alignment = source.watermark_alignment();
+    let takes_steps = !source.source.is_bounded() && !setup.latency_budget.is_zero();
     Ok(Box::new(SourceTask {
         shared,
         uid: source.uid.clone(),
@@ -128,6 +134,8 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         generators: Vec::new(),
         splits: SplitWatermarks::new(idle_timeout, monotonic::now()),
         backlog: BacklogGauges::default(),
+        steps: takes_steps.then(|| Steps::new(setup.latency_budget)),
+        latency_budget: setup.latency_budget,
         cuts: Vec::new(),
         // Skip the check for a bounded source: its splits are read sequentially, so quiet splits are normal.
         quiet_check_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
@@ -306,7 +314,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let own_deadline = idle_at
             .into_iter()
             .chain(self.quiet_check_at)
-            .chain(self.next_watermark_at.filter(|due| *due > started_at))
+            .chain(self.watermark_deadline(started_at))
             .chain(self.checkpointed_position.as_ref().map(|position| position.check_at))
             .chain(self.next_boundary_at())
             .chain(self.report_at())
@@ -367,6 +375,14 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.serve_queues()?.map_or(Ok(Step::Continue), |reason| self.pause(reason))
     }
 
+    /// The end of the pause between two steps. A deferred barrier waits for more records, and so skips the pause.
+    fn step_pause_end(&mut self) -> Option<Instant> {
+        if !self.deferred_barriers.is_empty() {
+            return None;
+        }
+        self.steps.as_mut()?.paused_until(monotonic::now)
+    }
+
     /// Publishes the reader's backlog if that is due.
     fn measure_backlog(&mut self, may_have_records: bool) {
         if self.backlog.is_due(may_have_records) {
@@ -384,6 +400,9 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         match polled {
             Poll::Batch { split, batch } => {
                 self.has_read = true;
+                if let Some(steps) = &mut self.steps {
+                    steps.on_batch(&batch);
+                }
                 self.request_frequent_cut();
 
                 // Report a change even for an empty batch, because the reader's position has changed.
@@ -413,7 +432,14 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 {
                     tracker.on_wait(monotonic::now());
                 }
-                return self.wait(Some(due));
+                // A reader that waits until a past time only yields between two reads.
+                if let Some(steps) = &mut self.steps
+                    && due > self.shared.clock.now_ms()
+                {
+                    steps.on_dry(!has_unread && self.reader.can_pause(), monotonic::now());
+                }
+                let paused_until = self.step_pause_end().map(|end| self.processing_time_at(end));
+                return self.wait(Some(paused_until.map_or(due, |end| due.max(end))));
             }
             Poll::NeedSplit if self.no_more_splits => {
                 if let Some(last) = self.splits.finish() {
@@ -492,6 +518,9 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         }
         if !self.shared.wants_input() {
             return self.pause(WaitFor::Response);
+        }
+        if let Some(end) = self.step_pause_end() {
+            return self.wait(Some(self.processing_time_at(end)));
         }
 
         if let Some(split) = self.reader.found() {

@@ -273,6 +273,10 @@ impl SourceReader<RecordBatch> for RoutingReader {
         self.inner.defers_checkpoint()
     }
 
+    fn can_pause(&self) -> bool {
+        self.inner.can_pause()
+    }
+
     fn is_in_transaction(&self) -> bool {
         self.inner.is_in_transaction()
     }

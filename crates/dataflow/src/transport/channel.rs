@@ -7,6 +7,7 @@
 //! much of the capacity is used.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,13 +30,16 @@ pub struct Signal {
 struct SignalState {
     is_notified: bool,
     waiter_count: usize,
+    /// From this time on, the task needs no wake-up, because its deadline is near.
+    muted_from: Option<Instant>,
 }
 
 impl Signal {
     /// Wakes the task, now or when it next waits.
     pub fn notify(&self) {
         let mut state = self.state.lock();
-        let must_wake = !state.is_notified && state.waiter_count > 0;
+        let is_muted = || state.muted_from.is_some_and(|from| from <= Instant::now());
+        let must_wake = !state.is_notified && state.waiter_count > 0 && !is_muted();
         state.is_notified = true;
 
         // The woken thread often preempts this one, and would then block on the mutex.
@@ -48,6 +52,13 @@ impl Signal {
     /// Consumes a pending notification without waiting.
     pub(crate) fn take(&self) -> bool {
         std::mem::take(&mut self.state.lock().is_notified)
+    }
+
+    /// Like [`Self::wait`], but sleeps through the notifications during `muted`, and returns at its end.
+    pub(crate) fn wait_through(&self, muted: Range<Instant>, deadline: Option<Instant>) {
+        self.state.lock().muted_from = Some(muted.start);
+        self.wait(Some(deadline.map_or(muted.end, |deadline| deadline.min(muted.end))));
+        self.state.lock().muted_from = None;
     }
 
     /// Waits for a notification, or until `deadline`.
@@ -183,6 +194,8 @@ impl<B: Rows + Send> Receiver<B> for MemoryReceiver<B> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::data::batch::Records;
     use crate::data::element::Control;
@@ -202,6 +215,27 @@ mod tests {
             sender.send(Element::Control(Control::Watermark(n))).expect("the receiver is alive");
         }
         assert!(!sender.has_room(), "control elements are bounded too");
+    }
+
+    #[test]
+    fn muted_wait_ends_with_its_period_and_other_notifications_end_it_at_once() {
+        let hour = Duration::from_secs(3600);
+        let notified_during = |muted: Range<Instant>| {
+            let signal = Signal::default();
+            std::thread::scope(|scope| {
+                let waiter = scope.spawn(|| signal.wait_through(muted, None));
+                while signal.state.lock().waiter_count == 0 && !waiter.is_finished() {
+                    std::thread::yield_now();
+                }
+                signal.notify();
+            });
+        };
+
+        let start = Instant::now();
+        notified_during(start + hour..start + 2 * hour);
+        let end = Instant::now() + Duration::from_millis(20);
+        notified_during(start..end);
+        assert!(Instant::now() >= end);
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! Partitions the rows of a producer's subtasks among the consumer's subtasks, and implements one subtask's
 //! end of such an edge.
 //!
-//! Small batches are coalesced until the task's input runs dry, or at most for the buffer timeout. With a
-//! [latency budget](crate::graph::latency), they wait for the timeout.
+//! Small batches are coalesced until the task's input runs dry, or at most for the buffer timeout.
 //!
 //! Invariant: a watermark, barrier, idleness or end marker reaches a channel
 //! only after every row that was emitted before it, and before every row that is emitted after it.
@@ -17,7 +16,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::channel::{Receiver, Sender, Signal, in_memory};
-use super::flush_budget::FlushBudget;
 use super::network::remote::{RemoteReceiver, RemoteSender};
 use super::network::{ChannelId, EdgeId, Network};
 use super::shared_watermarks::{SharedWatermarks, WakeUp};
@@ -41,6 +39,10 @@ const MAX_PARTITION_ROWS: usize = 8192;
 const WIDE_EDGE_CHANNELS: usize = 8;
 /// On average, a producer sends at most this many watermarks per buffer timeout to remote channels without rows.
 const MAX_REMOTE_WATERMARKS: usize = 32;
+
+/// The channels of an edge into one consumer share the capacity of this many channels, so that their memory does not
+/// grow with the square of the parallelism.
+const MAX_FULL_CHANNELS: usize = 8;
 
 /// The [name](Exchange::name) of an exchange by key.
 pub(crate) const HASH_NAME: &str = "HASH";
@@ -127,8 +129,6 @@ pub(crate) struct EdgeSetup<'a> {
     pub(crate) max_parallelism: u16,
     pub(crate) capacity_bytes: usize,
     pub(crate) buffer_timeout: Duration,
-    /// Whether partial batches wait for the buffer timeout even if the input runs dry.
-    pub(crate) waits_for_full_batches: bool,
     /// Whether watermarks may be coalesced. False if any [input gate](crate::processing::gate) of the job reads in
     /// watermark order, because such a gate relies on prompt watermarks.
     pub(crate) may_delay_watermarks: bool,
@@ -164,6 +164,14 @@ impl EdgeSetup<'_> {
         )))
     }
 
+    /// The capacity of each channel.
+    fn channel_capacity<B>(&self, exchange: &Exchange<B>) -> usize {
+        let producers = self.producers.len();
+        let consumers = self.consumers.len();
+        let channels = (0..producers).filter(|p| exchange.connects((*p, producers), (0, consumers))).count();
+        (self.capacity_bytes * MAX_FULL_CHANNELS).div_ceil(channels.max(MAX_FULL_CHANNELS))
+    }
+
     fn network(&self) -> Result<&dyn Network, Error> {
         self.network.ok_or_else(|| {
             Error::InvalidJob("a task is placed in another process, but this one has no network".into())
@@ -190,6 +198,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
     let owner = |group| subtask_of(group, consumers, setup.max_parallelism) as u32;
     let owners: Arc<[u32]> = (0..setup.max_parallelism).map(owner).collect();
     let shared_watermarks = setup.shared_watermarks(exchange);
+    let capacity = setup.channel_capacity(exchange);
 
     let mut receivers: Vec<EdgeInput<B>> = setup.consumers.iter().map(|_| Vec::new()).collect();
     let mut outputs: Vec<EdgeEnd> = Vec::new();
@@ -200,7 +209,6 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
                 continue;
             }
             let channel = setup.channel(p, c);
-            let capacity = setup.capacity_bytes;
             let sender: Box<dyn Sender<B>> = match (producer, consumer) {
                 (Peer::Local(producer), Peer::Local(consumer)) => {
                     let (sender, mut receiver) = in_memory(capacity, producer.clone(), consumer.clone());
@@ -254,11 +262,8 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             unpartitioned_rows: 0,
             key_group_owners: owners.clone(),
             buffer_timeout: setup.buffer_timeout,
-            waits_for_full_batches: setup.waits_for_full_batches,
             pending_since: None,
-            unflushed_rows: 0,
             is_input_dry: false,
-            flush_budget: FlushBudget::default(),
             hashes: Vec::new(),
             targets: Vec::new(),
         })));
@@ -354,21 +359,16 @@ pub(crate) struct EdgeOutput<B> {
     /// The subtask that owns each key group.
     key_group_owners: Arc<[u32]>,
     buffer_timeout: Duration,
-    waits_for_full_batches: bool,
     /// When the first row since the last flush was emitted.
     pending_since: Option<Instant>,
-    /// The number of rows that were emitted since the last flush, including those sent in full batches.
-    unflushed_rows: usize,
     /// Whether the task has waited for input since it emitted the latest batch.
     is_input_dry: bool,
-    flush_budget: FlushBudget,
     hashes: Vec<u64>,
     targets: Vec<u32>,
 }
 
 impl<B: Batch> EdgeOutput<B> {
     pub(crate) fn emit(&mut self, batch: B) -> OperatorResult<()> {
-        self.unflushed_rows += batch.num_rows();
         self.is_input_dry = false;
 
         let parallelism = self.channels.len();
@@ -460,9 +460,6 @@ impl<B: Batch> EdgeOutput<B> {
         if self.pending_since.take().is_none() {
             return Ok(false);
         }
-        let rows = std::mem::take(&mut self.unflushed_rows);
-        self.flush_budget.charge(rows, self.channels.len(), monotonic::now());
-
         self.partition_by_key()?;
         Ok(true)
     }
@@ -490,12 +487,7 @@ impl<B: Batch> EdgeOutput<B> {
 
     fn rows_deadline(&self) -> Option<Instant> {
         let pending_since = self.pending_since?;
-        let timeout = pending_since + self.buffer_timeout;
-        Some(if self.is_input_dry && !self.waits_for_full_batches {
-            timeout.min(self.flush_budget.next_flush_at(pending_since))
-        } else {
-            timeout
-        })
+        Some(if self.is_input_dry { pending_since } else { pending_since + self.buffer_timeout })
     }
 
     /// When pending rows or watermarks must be sent next.

@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 /// waits for the producer to wake up.
 const DEBLOAT_TARGET: Duration = Duration::from_millis(200);
 
+/// A shorter wait in the channel is the cost of a wake-up, and does not show that the consumer is slow.
+const MIN_SLOW_LATENCY: Duration = Duration::from_millis(20);
+
 /// The limit starts at 1/N of the capacity.
 const INITIAL_LIMIT_DIVISOR: u64 = 8;
 
@@ -99,7 +102,8 @@ impl InFlight {
             left -= first.unconsumed_bytes;
             let queued_bytes = first.queued_bytes;
             let latency = now.saturating_duration_since(first.sent_at);
-            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));
+            let limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));
+            self.limit = if latency < MIN_SLOW_LATENCY { limit.max(self.limit) } else { limit };
             self.sent.pop_front();
         }
 
@@ -165,6 +169,16 @@ mod tests {
         channel.taken(100, now);
         channel.sent(1 << 17, now);
         assert!(!channel.has_room());
+    }
+
+    #[test]
+    fn watermark_that_waits_for_a_wake_up_leaves_room_for_the_next_batch() {
+        let mut channel = InFlight::new(1 << 20);
+        let now = Instant::now();
+        channel.sent(64, now);
+        channel.taken(64, now + Duration::from_millis(4));
+        channel.sent(50_000, now + Duration::from_millis(80));
+        assert!(channel.has_room());
     }
 
     #[test]

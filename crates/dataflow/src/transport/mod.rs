@@ -3,11 +3,10 @@
 //! - [`exchange`]: partitions rows among channels
 //! - [`channel`]: channels within a process; [`network`]: channels to other processes
 //! - [`in_flight`]: buffer debloating
-//! - `flush_budget`: when partial batches are sent; `shared_watermarks`: the watermarks of wide edges
+//! - `shared_watermarks`: the watermarks of wide edges
 
 pub mod channel;
 pub mod exchange;
-mod flush_budget;
 pub mod in_flight;
 pub mod network;
 mod shared_watermarks;

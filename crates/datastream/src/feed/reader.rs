@@ -100,6 +100,10 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
         self.shared.start_feeder()
     }
 
+    fn can_pause(&self) -> bool {
+        true
+    }
+
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Records<T>>> {
         if !self.is_open {
             return Ok(Poll::NeedSplit);

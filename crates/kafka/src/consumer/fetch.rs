@@ -4,12 +4,10 @@
 //! per-partition limit only if it comes first. So the partitions that have waited longest are requested
 //! first, which keeps reading fair.
 //!
-//! A fetcher that has caught up follows a [`Tick`]. The pause is not left to `fetch.min.bytes`, with which the broker
+//! A fetcher that has caught up follows its [`Pace`]. The pause is not left to `fetch.min.bytes`, with which the broker
 //! would check the waiting fetch after every produce request.
 
 use std::time::Instant;
-
-use streamkeeper_net::tick::Tick;
 
 use super::buffers::{BufferPool, ResponseSlice};
 use super::{Event, FetchedBatches, Position, Shared, State};
@@ -17,6 +15,7 @@ use crate::api::{Api, Response};
 use crate::connection::Connection;
 use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
+use crate::settings::Pace;
 use crate::{Code, Error};
 
 /// While the caller keeps up, its partitions may return this much in all per round trip. A slower caller would only
@@ -39,16 +38,12 @@ pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
 
 impl Shared {
     /// Pauses until the next paced fetch is due, unless one of the broker's partitions has a backlog.
-    fn pace(&self, broker: i32, tick: &mut Tick) {
-        if self.settings.has_fetch_timing {
-            return;
-        }
-
+    fn pause(&self, broker: i32, pace: &mut Pace) {
         let may_pause = |state: &mut State| {
             let mut assigned = state.partitions.values().filter(|position| position.leader == Some(broker));
             !state.closed && assigned.all(Position::has_caught_up)
         };
-        let pause = tick.pause_after_step();
+        let pause = pace();
         self.changed.wait_while_for(&mut self.state.lock(), may_pause, pause);
     }
 
@@ -144,7 +139,8 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
     let mut connection = Connection::open(address, settings)?;
     let supports_topic_ids = connection.supports(Api::FetchById);
     let mut buffers = BufferPool::new();
-    let mut tick = Tick::new(settings.latency_budget);
+    let new_pace = if settings.has_fetch_timing { None } else { settings.new_pace.as_ref() };
+    let mut pace = new_pace.map(|new_pace| new_pace());
     loop {
         let buffer = buffers.take();
         let is_limited = buffers.was_exhausted || settings.has_partition_fetch_limit;
@@ -176,8 +172,8 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         applied?;
 
         // The next fetch of a quiet partition waits at the broker, so that its first record is not delayed.
-        if has_records {
-            shared.pace(broker, &mut tick);
+        if has_records && let Some(pace) = &mut pace {
+            shared.pause(broker, pace);
         }
     }
 }

@@ -69,14 +69,15 @@ impl Broker {
         self.paced_consumer(properties, Duration::ZERO)
     }
 
-    fn paced_consumer(&self, properties: &[(&str, &str)], latency_budget: Duration) -> Consumer {
+    fn paced_consumer(&self, properties: &[(&str, &str)], pause: Duration) -> Consumer {
         let servers = ("bootstrap.servers", self.address.as_str());
         let all_properties: BTreeMap<String, String> = properties
             .iter()
             .chain([&servers])
             .map(|(name, value)| ((*name).into(), (*value).into()))
             .collect();
-        let settings = Settings { latency_budget, ..Settings::from_properties(&all_properties).unwrap() };
+        let mut settings = Settings::from_properties(&all_properties).unwrap();
+        settings.new_pace = Some(Arc::new(move || Box::new(move || pause)));
         Consumer::start(settings, None, || {}).unwrap()
     }
 }
@@ -395,11 +396,10 @@ fn relay_records(broker: &Broker, consumer: &Consumer, count: usize) -> Duration
 }
 
 #[test]
-fn consumer_that_has_caught_up_fetches_records_once_per_budget() {
-    let budget = Duration::from_millis(50);
+fn consumer_that_has_caught_up_pauses_between_its_fetches() {
+    let pause = Duration::from_millis(50);
     let broker = Broker::start(7, vec![MockPartition { leader: 1, ..MockPartition::default() }]);
-    // The first six records pass while the steps grow to the budget.
-    assert!(relay_records(&broker, &broker.paced_consumer(&[], budget), 14) >= 5 * budget);
+    assert!(relay_records(&broker, &broker.paced_consumer(&[], pause), 6) >= 5 * pause);
 }
 
 #[test]

@@ -7,8 +7,8 @@ use super::{MAX_RECORD_OVERHEAD, Partition, Producer};
 use crate::records::{self, Header, advance_sequence};
 use crate::{Code, Error};
 
-/// How often open batches are sent without `linger.ms`, and how often a batch that waits for a broker is retried.
-const SEND_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a batch that waits for a broker is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The default linger in a transaction. Only `read_uncommitted` consumers can see its records before the commit.
 const TRANSACTION_LINGER: Duration = Duration::from_secs(1);
 /// A deadline is due this much earlier, so that a caller's timer in whole milliseconds does not fire twice.
@@ -194,14 +194,11 @@ impl Producer {
             return Some(opened_at + TRANSACTION_LINGER);
         }
 
-        let linger = self.client.settings.linger;
-        let min_interval = linger.map_or(SEND_INTERVAL, |linger| linger.min(SEND_INTERVAL));
-        Some((opened_at + linger.unwrap_or_default()).max(self.lingered_at + min_interval))
+        Some(opened_at + self.client.settings.linger.unwrap_or_default())
     }
 
     /// Seals the open batches that can be sent now. Those for a busy broker continue to grow.
     fn seal_sendable_batches(&mut self, now: Instant) -> Result<(), Error> {
-        self.lingered_at = now;
         for number in 0..self.partitions.len() {
             let partition = &self.partitions[number];
             if partition.opened_at.is_none() || partition.queue.has_unsent() {
@@ -226,8 +223,8 @@ impl Producer {
     /// Sends the batches that are full or have lingered, and retries failed ones. It waits only for an overdue
     /// response. Call it after pushing records, and again after the delay that it returns.
     ///
-    /// Without `linger.ms`, a record is sent at once unless others were sent in the last 5 ms. In a transaction,
-    /// it waits up to a second for a full batch or a [flush](Self::flush).
+    /// Without `linger.ms`, a record is sent at once. In a transaction, it waits up to a second for a full batch or a
+    /// [flush](Self::flush).
     ///
     /// # Errors
     /// If a batch is rejected, or exceeds the delivery timeout.
@@ -249,7 +246,7 @@ impl Producer {
             self.fill_pipelines()?;
         }
 
-        let retry_at = now + SEND_INTERVAL;
+        let retry_at = now + RETRY_INTERVAL;
         let deadlines = [
             self.linger_deadline().map(|deadline| if is_due(deadline) { retry_at } else { deadline }),
             self.has_unsent_batches().then_some(retry_at),

@@ -1,6 +1,6 @@
 //! Code shared by the change data capture (CDC) connectors `postgres-cdc` and `mysql-cdc`.
 //!
-//! - `follow`: the background thread that reads, with retries
+//! - `follow`: the background thread that reads, with retries; `pacing`: its pauses
 //! - `source`: creates the source of one or more tables; `reader`: emits the thread's batches, and checkpoints
 //! - `stages`: each table's stored progress, and which tables are read together; `status`: their metrics
 //! - `alignment`: delays checkpoints until a transaction boundary
@@ -14,6 +14,7 @@ mod checksum;
 pub(crate) mod copies;
 mod divergence;
 mod follow;
+pub(crate) mod pacing;
 mod reader;
 mod rows;
 pub(crate) mod shared;

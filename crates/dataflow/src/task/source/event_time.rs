@@ -87,6 +87,12 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.advance_watermark()
     }
 
+    /// When to wake for a delayed watermark. The next step of a live stream comes earlier, and takes it along.
+    pub(super) fn watermark_deadline(&self, now: Instant) -> Option<Instant> {
+        let due = self.next_watermark_at.filter(|due| *due > now)?;
+        Some(due + 2 * self.latency_budget)
+    }
+
     fn is_significant(&self, watermark: Timestamp) -> bool {
         let Some(strategy) = &self.watermarks else { return false };
         strategy.is_waited_for() && watermark >= strategy.next_significant_watermark(self.splits.watermark())

@@ -44,7 +44,6 @@ impl Shuffle {
             max_parallelism: 128,
             capacity_bytes: 1 << 20,
             buffer_timeout: TIMEOUT,
-            waits_for_full_batches: false,
             may_delay_watermarks: true,
             edge: EdgeId { job: [0; 16], generation: 0, index: 0 },
             network: None,
@@ -149,43 +148,43 @@ fn wide_edge_wakes_each_consumer_once_per_buffer_timeout_for_watermarks() {
     assert!(shuffle.received.iter().all(|received| received.watermark == 999));
 }
 
-/// Emits `rows` rows at each `interval` for a second, with a dry input in between. Returns the number of batches
-/// that four consumers receive, and the most rows that were ever held back.
-fn stream_for_a_second(rows: u64, interval: Duration) -> (usize, u64) {
+#[test]
+fn rows_are_coalesced_until_the_input_runs_dry() {
     let mut shuffle = Shuffle::new(4);
-    let start = Instant::now();
-    let mut now = start;
-    let mut emitted = 0;
-    let mut max_held_back = 0;
-    while now < start + Duration::from_secs(1) {
+    let now = Instant::now();
+    shuffle.advance_to(now);
+    for row in 0..100 {
+        shuffle.output.emit(Records::new(vec![streamkeeper_test_rounds::mix(row)], vec![0])).unwrap();
         shuffle.advance_to(now);
-        let values = (emitted..emitted + rows).map(streamkeeper_test_rounds::mix).collect();
-        shuffle.output.emit(Records::new(values, vec![0; rows as usize])).unwrap();
-        emitted += rows;
-
-        shuffle.output.on_input_dry();
-        shuffle.advance_to(now);
-        let received: usize = shuffle.received.iter().map(|received| received.rows.len()).sum();
-        max_held_back = max_held_back.max(emitted - received as u64);
-        now += interval;
     }
+    assert_eq!(shuffle.batches, 0);
+
+    shuffle.output.on_input_dry();
+    shuffle.advance_to(now);
     monotonic::simulate(None);
-    (shuffle.batches, max_held_back)
+    assert_eq!(shuffle.batches, 4);
+    assert_eq!(shuffle.received.iter().map(|received| received.rows.len()).sum::<usize>(), 100);
 }
 
 #[test]
-fn sparse_stream_is_flushed_as_soon_as_the_input_runs_dry() {
-    for (rows, interval_ms) in [(1, 1), (4, 1), (50, 50), (3_000, 100)] {
-        let (_, max_held_back) = stream_for_a_second(rows, Duration::from_millis(interval_ms));
-        assert_eq!(max_held_back, 0, "{rows} rows every {interval_ms} ms");
+fn channels_into_one_consumer_hold_a_bounded_amount_at_any_parallelism() {
+    for producers in [1, 8, 9, 64, 1000] {
+        let peers = vec![Peer::Local(Arc::default()); producers];
+        let setup = EdgeSetup {
+            producers: &peers,
+            consumers: &peers,
+            consumer_vertex: 1,
+            max_parallelism: 1024,
+            capacity_bytes: 1 << 20,
+            buffer_timeout: TIMEOUT,
+            may_delay_watermarks: true,
+            edge: EdgeId { job: [0; 16], generation: 0, index: 0 },
+            network: None,
+        };
+        let total_bytes = producers * setup.channel_capacity(&Exchange::<Records<u64>>::Rebalance);
+        assert_eq!(total_bytes >> 20, producers.min(8));
+        assert_eq!(setup.channel_capacity(&Exchange::<Records<u64>>::Forward), 1 << 20);
     }
-}
-
-#[test]
-fn dense_stream_is_coalesced_although_the_input_runs_dry() {
-    let (batches, max_held_back) = stream_for_a_second(20, Duration::from_micros(200));
-    assert!(batches < 500, "{batches} batches");
-    assert!(max_held_back <= 1_000, "{max_held_back} rows are more than 10 ms of input");
 }
 
 #[test]
@@ -213,7 +212,6 @@ fn channel_to_a_remote_peer_is_rejected_without_a_network() {
             max_parallelism: 128,
             capacity_bytes: 1,
             buffer_timeout: Duration::ZERO,
-            waits_for_full_batches: false,
             may_delay_watermarks: false,
             edge: EdgeId { job: [0; 16], generation: 0, index: 0 },
             network: None,

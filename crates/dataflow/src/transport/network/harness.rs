@@ -67,7 +67,6 @@ impl<B: Batch> Edge<'_, B> {
                 max_parallelism: 128,
                 capacity_bytes: self.capacity_bytes,
                 buffer_timeout: Duration::from_millis(100),
-                waits_for_full_batches: false,
                 may_delay_watermarks: false,
                 edge: self.id,
                 network: Some(network),

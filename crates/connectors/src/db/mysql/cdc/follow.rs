@@ -20,6 +20,7 @@ use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
 use super::setup::prepare_outputs;
 use super::{MySqlStartupMode, Settings};
+use crate::db::cdc::pacing::Pacing;
 use crate::db::cdc::{ChangeSender, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{DatabaseError, TargetServerType};
@@ -47,6 +48,7 @@ pub(super) struct Session<'a> {
     pub(super) lookahead: Option<Lookahead>,
     /// The catalog against which statement-based writes are checked, until the next DDL.
     pub(super) indirections: Option<Indirections>,
+    pacing: Pacing,
     sent_at: Instant,
     /// When the prerequisites were last checked.
     checked_at: Instant,
@@ -165,6 +167,7 @@ impl<'a> Session<'a> {
             has_new_definitions: false,
             lookahead: None,
             indirections: None,
+            pacing: Pacing::new(sender.signals.latency_budget),
             sent_at: Instant::now(),
             checked_at: Instant::now(),
         })
@@ -183,6 +186,9 @@ impl<'a> Session<'a> {
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
             if (is_idle && !self.changes.fill.is_empty()) || self.sent_at.elapsed() > EMIT_INTERVAL {
                 self.send()?;
+            }
+            if is_idle && let Some(pause) = self.pacing.pause_before_read() {
+                std::thread::sleep(pause);
             }
         }
         Ok(())
@@ -211,6 +217,7 @@ impl<'a> Session<'a> {
         match stream.event() {
             Ok(event) => {
                 self.sender.metrics.confirm_source();
+                self.pacing.count_message(event.len());
                 self.changes.log.process_event(event)?;
             }
             Err(mut failure) => {

@@ -42,7 +42,6 @@ mod key_order;
 mod membership;
 mod options;
 pub mod orphaned_slots;
-mod pacing;
 mod pgoutput;
 pub mod prerequisites;
 mod progress;

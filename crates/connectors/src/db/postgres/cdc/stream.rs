@@ -16,13 +16,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_diagnostics::WarningKind;
 
 use super::Settings;
-use super::pacing::Pacing;
 use super::pgoutput::{Lsn, format_lsn};
 use super::setup::first_value;
 use super::temporary_slot::TemporarySlot;
 use crate::db::DatabaseError;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::cdc::ReaderSignals;
+use crate::db::cdc::pacing::Pacing;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// How long to wait for a previous consumer to release the slot.
@@ -110,7 +110,7 @@ impl<'a> Stream<'a> {
                         signals,
                         connection,
                         slot,
-                        pacing: Pacing::new(now, signals.latency_budget),
+                        pacing: Pacing::new(signals.latency_budget),
                         read_lsn: next,
                         confirmed: 0,
                         status_sent_at: now,
@@ -175,7 +175,7 @@ impl<'a> Stream<'a> {
 
     /// Reads from the socket, and does the stream's periodic work.
     fn await_message(&mut self) -> OperatorResult<Option<Bytes>> {
-        if let Some(pause) = self.pacing.pause_before_read(Instant::now()) {
+        if let Some(pause) = self.pacing.pause_before_read() {
             std::thread::sleep(pause);
         }
         let message = self.receive()?;
