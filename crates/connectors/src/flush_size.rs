@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use streamkeeper_dataflow::base::time::Timestamp;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
@@ -20,6 +21,9 @@ const MAX_GROWTH: f64 = 8.0;
 const INTERVAL_FACTOR: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the first rows after a pause wait for the rest of their step.
+const FIRST_ROWS_DELAY_MS: i64 = 1;
 
 /// How long a sink may buffer a row.
 #[derive(Debug, Clone, Copy)]
@@ -57,10 +61,8 @@ impl FlushSize {
         self.rows
     }
 
-    /// The time from the first buffered row to the next flush.
-    pub(crate) fn delay_ms(&self, interval: FlushInterval) -> i64 {
-        let adaptive = (INTERVAL_FACTOR * self.last_duration).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        interval.configured.unwrap_or(adaptive).as_millis() as i64
+    fn adaptive_interval(&self) -> Duration {
+        (INTERVAL_FACTOR * self.last_duration).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 
     /// Adapts the row limit after a flush of `rows` rows that took `elapsed`.
@@ -77,9 +79,74 @@ impl FlushSize {
     }
 }
 
+/// When a sink flushes a partial buffer: one interval after its first row. With the adaptive interval, rows that follow
+/// a pause of that length do not wait, because the server has been idle.
+#[derive(Default)]
+pub(crate) struct FlushTimer {
+    due_at: Option<Timestamp>,
+    /// The end of the interval that the first buffered row has started.
+    interval_ends_at: Option<Timestamp>,
+    last_rows_at: Option<Timestamp>,
+}
+
+impl FlushTimer {
+    pub(crate) fn due_at(&self) -> Option<Timestamp> {
+        self.due_at
+    }
+
+    /// Records that the sink has buffered rows. If it `expects_more` that belong to them, the whole interval applies.
+    pub(crate) fn on_rows(
+        &mut self,
+        now_ms: Timestamp,
+        interval: FlushInterval,
+        size: &FlushSize,
+        expects_more: bool,
+    ) {
+        let delay_ms = interval.configured.unwrap_or(size.adaptive_interval()).as_millis() as i64;
+        let interval_ends_at = *self.interval_ends_at.get_or_insert(now_ms + delay_ms);
+        let follows_pause = self.last_rows_at.replace(now_ms).is_some_and(|last| now_ms - last >= delay_ms);
+
+        if expects_more || interval.configured.is_some() {
+            self.due_at = Some(interval_ends_at);
+        } else {
+            self.due_at.get_or_insert(if follows_pause {
+                now_ms + FIRST_ROWS_DELAY_MS
+            } else {
+                interval_ends_at
+            });
+        }
+    }
+
+    pub(crate) fn on_flush(&mut self) {
+        self.due_at = None;
+        self.interval_ends_at = None;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The deadline after each batch, given as its time and whether more rows belong to it.
+    fn deadlines(configured: Option<Duration>, batches: &[(Timestamp, bool)]) -> Vec<Timestamp> {
+        let mut timer = FlushTimer::default();
+        let mut deadlines = Vec::new();
+        for (now_ms, expects_more) in batches {
+            if timer.due_at().is_some_and(|due_at| due_at <= *now_ms) {
+                timer.on_flush();
+            }
+            timer.on_rows(*now_ms, FlushInterval { configured }, &FlushSize::new(), *expects_more);
+            deadlines.extend(timer.due_at());
+        }
+        deadlines
+    }
+
+    #[test]
+    fn only_complete_rows_after_a_pause_skip_the_adaptive_interval() {
+        assert_eq!(deadlines(None, &[(0, false), (80, false), (85, false), (95, false)]), [20, 81, 105, 105]);
+        assert_eq!(deadlines(None, &[(0, false), (80, false), (80, true), (81, false)]), [20, 81, 100, 100]);
+        assert_eq!(deadlines(Some(Duration::from_millis(50)), &[(0, false), (500, false)]), [50, 550]);
+    }
 
     /// Simulates full flushes of at most 5,000 rows, and returns the final limit. Costs are in microseconds.
     fn simulate_flushes(size: &mut FlushSize, flushes: usize, fixed: u64, per_row: u64) -> usize {

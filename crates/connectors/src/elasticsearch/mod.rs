@@ -148,7 +148,7 @@ static OPTIONS: [OptionSpec; 30] = [
     text(
         "sink.bulk-flush.interval",
         "adaptive",
-        "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the size limits and at checkpoints",
+        "flush interval, by default 20 ms to 1 s with the server's speed, and 1 ms after a pause; 0 flushes only on the size limits and at checkpoints",
     ),
     choice(
         "sink.bulk-flush.backoff.strategy",

@@ -29,7 +29,7 @@ use super::staging::{ChunkWriter, Staging, with_target_remedy};
 use super::target::DocumentTarget;
 use super::terms::reject_immense_terms;
 use crate::buffered_rows::BufferedRows;
-use crate::flush_size::{FlushInterval, FlushSize};
+use crate::flush_size::{FlushInterval, FlushSize, FlushTimer};
 
 /// How often a keyed sink checks that its alias has not been rolled over.
 const ALIAS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,7 +91,7 @@ impl Sink<RecordBatch> for SearchSink {
             chunks,
             alias_checked_at: None,
             clock: Arc::clone(&context.clock),
-            flush_deadline: None,
+            flush_timer: FlushTimer::default(),
             flush_size: FlushSize::new(),
             index_to_truncate,
         }))
@@ -122,8 +122,7 @@ struct Writer {
     chunks: Option<ChunkWriter>,
     alias_checked_at: Option<Instant>,
     clock: Arc<dyn Clock>,
-    /// When the buffered actions must be flushed.
-    flush_deadline: Option<Timestamp>,
+    flush_timer: FlushTimer,
     flush_size: FlushSize,
     /// The index to truncate for a resnapshot. Truncation waits for the first flush, so that a source that
     /// cannot start leaves the documents in place.
@@ -132,7 +131,7 @@ struct Writer {
 
 impl Writer {
     fn flush(&mut self) -> OperatorResult<()> {
-        self.flush_deadline = None;
+        self.flush_timer.on_flush();
         self.check_alias()?;
         if let Some(index) = self.index_to_truncate.take() {
             index.delete_documents(&self.sender.lease)?;
@@ -256,9 +255,17 @@ impl Writer {
         }
 
         // An early flush would not make staged rows visible sooner.
-        if !sink.flush_interval.is_zero() && !self.bulk.actions.is_empty() && sink.staging.is_none() {
-            self.flush_deadline
-                .get_or_insert(self.clock.now_ms() + self.flush_size.delay_ms(sink.flush_interval));
+        if !sink.flush_interval.is_zero()
+            && sink.staging.is_none()
+            && let Some(last) = self.bulk.actions.last()
+        {
+            let is_within_update = last.action_type == BulkActionType::Retract;
+            self.flush_timer.on_rows(
+                self.clock.now_ms(),
+                sink.flush_interval,
+                &self.flush_size,
+                is_within_update,
+            );
         }
         Ok(())
     }
@@ -281,14 +288,10 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.flush_deadline
+        self.flush_timer.due_at()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.flush_deadline.is_some_and(|flush_deadline| flush_deadline <= now_ms) {
-            self.flush()
-        } else {
-            Ok(())
-        }
+        if self.flush_timer.due_at().is_some_and(|due_at| due_at <= now_ms) { self.flush() } else { Ok(()) }
     }
 }

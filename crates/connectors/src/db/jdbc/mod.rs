@@ -160,7 +160,7 @@ const OPTIONS: &[OptionSpec] = &[
     text(
         "sink.buffer-flush.interval",
         "adaptive",
-        "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the row limit and at checkpoints",
+        "flush interval, by default 20 ms to 1 s with the server's speed, and 1 ms after a pause; 0 flushes only on the row limit and at checkpoints",
     ),
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     flag(REPLICA_MODE, "`false`", "writes [as a replica does](#replica-mode), without triggers"),

@@ -20,6 +20,7 @@ use super::group::Group;
 use super::pending_writer::{LagPolicy, PendingWriter};
 use super::registry::{Boundary, Member, MemberState, Registry};
 use super::table_writer::{Buffer, TableWriter};
+use crate::flush_size::FlushTimer;
 
 /// How often a subtask with waiting changes checks whether a retry is due.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ pub(super) struct SubtaskWriter {
     member: Arc<Member>,
     registry: Arc<Registry>,
     clock: Arc<dyn Clock>,
-    flush_at: Option<Timestamp>,
+    flush_timer: FlushTimer,
     retry_at: Option<Timestamp>,
     /// The number of waiting changes that the latest backpressure has left.
     unresolved_count: usize,
@@ -61,7 +62,7 @@ impl SubtaskWriter {
             member,
             registry,
             clock: Arc::clone(&context.clock),
-            flush_at: None,
+            flush_timer: FlushTimer::default(),
             retry_at,
             unresolved_count: 0,
             has_input_since_barrier: false,
@@ -102,7 +103,7 @@ impl SubtaskWriter {
     }
 
     fn flush(&mut self) -> OperatorResult<()> {
-        self.flush_at = None;
+        self.flush_timer.on_flush();
         self.retry_at = None;
         self.report_rejected_rows()?;
         if self.flush_alone()? {
@@ -218,7 +219,7 @@ impl SubtaskWriter {
     }
 
     fn on_boundary(&mut self, boundary: Boundary) -> OperatorResult<()> {
-        self.flush_at = None;
+        self.flush_timer.on_flush();
         self.report_rejected_rows()?;
         self.flush_alone()?;
 
@@ -267,7 +268,9 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
             let is_within_update = kinds.is_some_and(|kinds| kinds.values().last() == Some(&UPDATE_BEFORE));
             let flush_size_factor = if is_within_update { 2 } else { 1 };
             is_due |= writer.buffer.row_count() >= flush_size_factor * writer.flush_size.rows();
-            self.flush_at.get_or_insert(self.clock.now_ms() + writer.flush_size.delay_ms(interval));
+            // The rows of related tables share a transaction if they arrive within the interval.
+            let expects_more = is_within_update || writer.has_related_tables();
+            self.flush_timer.on_rows(self.clock.now_ms(), interval, &writer.flush_size, expects_more);
         }
         drop(state);
 
@@ -307,7 +310,7 @@ impl SinkWriter<RecordBatch> for SubtaskWriter {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.flush_at.into_iter().chain(self.retry_at).min()
+        self.flush_timer.due_at().into_iter().chain(self.retry_at).min()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
