@@ -37,10 +37,10 @@ impl FileContent for RunFile {
 /// Sizes a buffer for a read of `range`. Its contents are unspecified afterwards.
 pub(super) fn resize_buffer(buffer: &mut Vec<u8>, range: &Range<u64>) {
     let length = (range.end - range.start) as usize;
-    if length > buffer.len() {
+    if length > buffer.capacity() {
         *buffer = vec![0; length];
     }
-    buffer.truncate(length);
+    buffer.resize(length, 0);
 }
 
 /// The bytes of a new file.
