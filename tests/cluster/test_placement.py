@@ -181,6 +181,18 @@ def test_busy_jobs_swap_places_with_idle_ones(start: StartFleet) -> None:
     assert [fleet.job(job)["restarts"] for job in idle + busy] == [0] * 4
 
 
+@pytest.mark.nightly  # As above.
+def test_a_job_starts_on_one_host_and_spreads_only_under_load(start: StartFleet) -> None:
+    keys = ["taskmanager.load-balance.mode=NONE", "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout=1 s"]
+    fleet = start(task_managers=2, slots=4, keys=keys)
+    idle = fleet.submit(COUNTS.format(rate=10), "-p", "2")
+    assert len(fleet.hosts(idle)) == 1
+    busy = fleet.submit(COUNTS.format(rate=10**9), "-p", "2")
+    until("the busy job has spread", lambda: len(fleet.hosts(busy)) == 2, 120)
+    assert len(fleet.hosts(idle)) == 1
+    assert fleet.job(busy)["restarts"] == 0
+
+
 def test_a_job_leaves_a_host_that_cannot_write_checkpoints(start: StartFleet, directory: str) -> None:
     fleet = start(task_managers=2, keys=["streamkeeper.blocklist.max-failures=2"])
     numbers = Numbers(fleet, 2, interval="1 h", strategy="exponential-delay")

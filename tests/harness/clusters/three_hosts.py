@@ -38,7 +38,8 @@ class HostCluster:
         self.binary, self.directory = binary, directory
         self.disk = f"{directory}/disk"
         Path(self.disk).mkdir()
-        self.keys = [f"execution.checkpointing.dir={self.disk}/checkpoints", *keys]
+        # A job that is spread has tasks on the host that a fault hits.
+        self.keys = [f"execution.checkpointing.dir={self.disk}/checkpoints", "taskmanager.load-balance.mode=SLOTS", *keys]
         self.net = self.hosts_type(sorted({*self.zookeeper_hosts, *self.job_manager_hosts, *self.task_manager_hosts}))
         self.names = list(self.net.number)
         self.running: dict[str, list[subprocess.Popen]] = {}

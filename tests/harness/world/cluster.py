@@ -39,7 +39,7 @@ class SimulatedHosts:
 
 
 class SimulatedCluster(HostCluster):
-    """Half of the seeds give the hosts wrong clocks, and half give them slow paths. The simulator seeds `random`."""
+    """Half of the seeds give the hosts wrong clocks, half give them slow paths, and a third pack the jobs. The simulator seeds `random`."""
 
     hosts_type = SimulatedHosts
 
@@ -53,6 +53,8 @@ class SimulatedCluster(HostCluster):
         if random.random() < 0.5:
             for one, other in itertools.combinations(addresses, 2):
                 control("delay", one, other, random.randint(0, MAX_DELAY_MS))
+        if random.random() < 1 / 3:
+            self.keys.append("taskmanager.load-balance.mode=NONE")
 
     def commands(self, name: str) -> list[list[str]]:
         return [[*command, "--host", self.net.address(name)] for command in super().commands(name)]

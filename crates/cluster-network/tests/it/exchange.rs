@@ -1,5 +1,7 @@
 //! Tests frame order, credit-based flow control, and the end of a channel, a connection or a generation.
 
+use streamkeeper_cluster_network::SUBTASKS_PER_LANE;
+use streamkeeper_dataflow::transport::network::ChannelId;
 use streamkeeper_dataflow::transport::network::FrameKind::{Control, Data};
 
 use crate::support::{
@@ -32,6 +34,23 @@ fn frames_arrive_in_order_in_both_directions_over_one_connection() {
 
     assert_eq!((a.stats().connections, b.stats().connections), (1, 1));
     assert!(a.stats().bytes_out >= 3 * 300 * 16 && a.stats().frames_dropped == 0);
+}
+
+#[test]
+fn each_lane_has_its_own_connection() {
+    let a = exchange();
+    let b = exchange();
+    let mut channels = Vec::new();
+    for consumer in 0..3 * SUBTASKS_PER_LANE as u32 {
+        channels.push(channel_pair(&a, &b, ChannelId { consumer, ..channel(1, 0) }, CAPACITY));
+        channels.push(channel_pair(&b, &a, ChannelId { consumer, ..channel(1, 1) }, CAPACITY));
+    }
+
+    for (number, (sender, receiver)) in channels.iter_mut().enumerate() {
+        sender.send_data(&number.to_le_bytes());
+        receiver.expect(Data, &number.to_le_bytes());
+    }
+    assert_eq!((a.stats().connections, b.stats().connections), (3, 3));
 }
 
 /// Sends frames of 1,000 bytes until the channel is full, and counts them in `sent`.

@@ -94,8 +94,11 @@ impl TestCluster {
         options
     }
 
+    /// It spreads each job, so that rows pass between TaskManagers.
     fn job_manager(&self, name: &str) -> JobManager {
-        JobManager::start(self.job_manager_options(name), Arc::new(self.numbers.clone())).unwrap()
+        let placement = PlacementOptions { spreads_slots: true, ..PlacementOptions::default() };
+        JobManager::start_with(self.job_manager_options(name), placement, Arc::new(self.numbers.clone()))
+            .unwrap()
     }
 
     pub(crate) fn task_manager(&self, name: &str, slots: usize) -> TaskManager {
