@@ -60,7 +60,7 @@ pub const JOBS: &[Setting] = &[
         "execution.buffer-timeout.interval",
         Kind::Duration,
         "100 ms",
-        "how long a small batch may wait before it is sent to the next task; it is sent earlier when the input pauses, unless the job has a [latency budget](../concepts/latency.md)",
+        "how long a small batch may wait before it is sent to the next task; it is sent earlier when the input pauses; also limits the [steps](../concepts/latency.md#without-a-budget) of a live source",
     )
     .or_by(&["execution.buffer-timeout"]),
     setting(
