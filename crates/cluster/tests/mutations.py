@@ -19,7 +19,7 @@ MUTATIONS = [
     ("there are no heartbeats", "rpc/connection.rs", "Err(RecvTimeoutError::Timeout) => self.stream.write_all(heartbeat),", "Err(RecvTimeoutError::Timeout) => { let _ = heartbeat; Ok(()) }"),
     ("strangers are welcome", "rpc/server.rs", "hello.cluster != cluster {", "hello.cluster.is_empty() && hello.cluster != cluster {"),
     ("slots move without need", "../../cluster-scheduler/src/placement.rs", "        if let Some(host) = host.filter(|host| hosts[*host].has_room()) {", "        if let Some(host) = host.filter(|host| hosts[*host].has_room() && slot % 2 == 0) {"),
-    ("slots are not spread", "../../cluster-scheduler/src/placement.rs", "a.job_slots.cmp(&b.job_slots).then_with(|| a.load().cmp(&b.load()))", "b.job_slots.cmp(&a.job_slots).then_with(|| a.load().cmp(&b.load()))"),
+    ("slots are not spread", "../../cluster-scheduler/src/placement.rs", "(host.job_slots, host.load())", "(Reverse(host.job_slots), host.load())"),
     ("there are more slots than there are", "../../cluster-scheduler/src/placement.rs", "self.candidate.used + self.job_slots < self.candidate.slots", "self.candidate.used + self.job_slots < self.candidate.slots + 1"),
     ("small jobs stay together", "../../cluster-scheduler/src/placement.rs", "self.even_out_jobs() | self.even_out_hosts()", "self.even_out_jobs()"),
     ("a paused job stays on a draining TaskManager", "jobmanager/leader/job_master/adoption.rs", "    if is_paused {", "    if is_paused && slots.is_empty() {"),

@@ -31,7 +31,7 @@ MUTATIONS = [
     ("a checkpoint waits for who is ahead", "processing/gate.rs", "if !self.reads_in_watermark_order || self.channels.iter().any(InputChannel::is_blocked) {", "if !self.reads_in_watermark_order {"),
     ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance", "        {\n            self.advance"),
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
-    ("a slow task has as much before it as a fast one", "transport/in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
+    ("a slow task has as much before it as a fast one", "transport/in_flight.rs", "if latency < MIN_SLOW_LATENCY {", "if latency < MIN_SLOW_LATENCY || true {"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),
     ("a job needs the checkpoint that it began with", "checkpoint/import.rs", "state.object = names.entry(", "let _ = names.entry("),
     ("a live run is taken over", "checkpoint/lease.rs", "Err(TryLockError::WouldBlock) => return Ok(None),", "Err(TryLockError::WouldBlock) => {}"),
