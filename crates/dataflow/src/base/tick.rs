@@ -73,9 +73,13 @@ impl Tick {
     }
 
     fn step_at(&mut self, now: Duration, buffered_bytes: usize) -> Duration {
-        // Rows that are further apart would rarely share a step.
-        let is_dense = now.abs_diff(self.stepped_at) < self.interval() + self.budget / 2;
+        let elapsed = now.abs_diff(self.stepped_at);
         self.stepped_at = now;
+        // Rows that are further apart would rarely share a step.
+        let is_dense = elapsed < self.interval() + self.budget / 2;
+        // A step is also small if it follows a short pause, so the rate decides.
+        let fits_twice_the_interval = 2 * self.interval().as_nanos() * buffered_bytes as u128
+            <= elapsed.as_nanos() * LARGE_STEP_BYTES as u128;
 
         if buffered_bytes >= LARGE_STEP_BYTES {
             if self.divisor == FIRST_DIVISOR {
@@ -84,7 +88,7 @@ impl Tick {
             self.divisor *= 2;
         } else if !is_dense {
             self.divisor = FIRST_DIVISOR;
-        } else if buffered_bytes < LARGE_STEP_BYTES / 2 {
+        } else if fits_twice_the_interval {
             self.divisor = (self.divisor / 2).max(1);
         }
         until_multiple(now, self.interval())
