@@ -254,7 +254,9 @@ fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
         vec![Buffer::from_vec(vec![1u8])],
         simulation.now
     ));
-    assert!(simulation.producer.next_frame(simulation.now).is_none());
+    // Only the report from before the close remains.
+    let frames = std::iter::from_fn(|| simulation.producer.next_frame(simulation.now));
+    assert_eq!(Vec::from_iter(frames.map(|frame| frame.header.kind)), [Kind::Blocked]);
     assert_eq!(simulation.producer.wakers().count(), CHANNELS - 1);
 
     simulation.producer.finish(simulation.keys[0]);
