@@ -62,7 +62,7 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
 
     def report(row: Comparison) -> None:
         comparisons.append(row)
-        if name == "live":
+        if name in ("live", "live-cdc"):
             figures = f"cores {live.cores(row.ours)} and {live.cores(row.theirs)}, ratio {markdown.ratio(row)} {row.ours.error}"
         elif name == "prepared-reads":
             figures = f"CPU µs {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}"

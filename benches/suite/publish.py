@@ -23,6 +23,7 @@ from . import (
     large_state,
     latency,
     live,
+    live_cdc,
     markdown,
     mirror,
     network,
@@ -41,7 +42,7 @@ from .inputs import nexmark_queries
 from .results import Part
 from .settings import HERE, ROOT
 
-PARTS = {"live": live, "production": production, "production-lz4": production_lz4}
+PARTS = {"live": live, "live-cdc": live_cdc, "production": production, "production-lz4": production_lz4}
 PARTS |= {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
 PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror, "snapshot-cost": snapshot_cost}

@@ -435,6 +435,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "netns": netns,
     "node-postgres": node_postgres,
     "old-beam": lambda: beam(OLD_FLINK_VERSION, "apache-beam==2.48.0", "protobuf==4.23.4"),
+    "old-jdbc-jar": lambda: released_connector("old-jdbc", "org.apache.flink:flink-connector-jdbc:3.3.0-1.20"),
     "old-flink": old_flink,
     "old-flink-kafka": old_flink_kafka,
     "old-pyflink": old_pyflink,
