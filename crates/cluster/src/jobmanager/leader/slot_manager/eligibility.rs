@@ -226,10 +226,18 @@ impl SlotManager {
 
     /// Reassigns each slot whose TaskManager is gone to a restarted process with the same
     /// `taskmanager.resource-id`. That process may have a local copy of the slot's state.
+    ///
+    /// The target of a move has none of the job's tasks yet, so its slot is vacant too. A packed job gets it back
+    /// from its reservation, because packing would undo the move.
     pub(super) fn with_successors(&self, job: JobId, current: &[Option<WorkerId>]) -> Vec<Option<WorkerId>> {
         let reserved = Some(self.reserved(job)).filter(|reserved| reserved.len() == current.len());
         let successor = |slot: usize| {
-            let name = resource_id(reserved?.get(slot).filter(|old| !self.members.contains_key(*old))?)?;
+            let old = reserved?.get(slot)?;
+            if self.members.contains_key(old) {
+                return self.is_packed(job).then(|| old.clone());
+            }
+
+            let name = resource_id(old)?;
             let mut same_resource_id = self.members.keys().filter(|worker| resource_id(worker) == Some(name));
             let first = same_resource_id.next()?;
             // If several processes share the name, they may be on different hosts, so choose none of them.
@@ -295,6 +303,21 @@ mod tests {
         let mut slots = cluster(&["taskmanager-1"]);
         drain(&mut slots, "taskmanager", true);
         assert_eq!(slots.drain_mode(&"taskmanager-1".into()), None);
+    }
+
+    #[test]
+    fn packed_job_takes_the_target_of_its_move_unless_that_drains() {
+        let mut slots = cluster(&["a-1", "b-1"]);
+        slots.mark_unbounded(JOB);
+        assert_eq!(place(&mut slots, 2).as_deref(), Some("a-1 a-1"));
+
+        let place_vacant_slot = |slots: &mut SlotManager| {
+            slots.place(JOB, &[Some("a-1".into()), None]).map(|placed| placed[1].id.clone())
+        };
+        assert!(slots.reserve_move(JOB, &["a-1".into(), "b-1".into()], false));
+        assert_eq!(place_vacant_slot(&mut slots).as_deref(), Some("b-1"));
+        drain(&mut slots, "b", false);
+        assert_eq!(place_vacant_slot(&mut slots).as_deref(), Some("a-1"));
     }
 
     #[test]
