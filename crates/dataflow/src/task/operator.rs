@@ -84,7 +84,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     Ok(Box::new(OperatorTask {
         shared,
         gate,
-        arrivals: setup.arrivals.filter(|_| producers.len() > 1),
+        arrivals: if producers.len() > 1 { setup.arrivals } else { None },
         small_batch_at: None,
         producers,
         has_begun: false,
